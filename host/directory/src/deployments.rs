@@ -57,7 +57,13 @@ pub(crate) fn submit(state: &mut State, submitted: SubmitRevision, actor: Option
     };
     if !state.supports(ClusterFeature::Deferrals) {
         // An older host drops these fields, and all replicas must store the same.
-        revision = Revision { deferred: Vec::new(), allow_edited_migrations: false, ..revision };
+        revision = Revision {
+            deferred: Vec::new(),
+            allow_edited_migrations: false,
+            strict_checks: false,
+            allowed_losses: Vec::new(),
+            ..revision
+        };
     }
     let kept = state.revisions(&name);
     // A retry of a submission has the same id, and gets the same reply.

@@ -107,6 +107,8 @@ pub enum ClusterFeature {
     RepeatedReads,
     /// Machines follow a route's `retry_match`. Older hosts treat every route as `exact`, and would drop that key.
     RetryMatch,
+    /// Dry runs report the data that a migration loses, and a deployment can refuse that.
+    DataLossChecks,
     /// Statements can read the table `_telegraft_files`, and delete from it.
     FileList,
     /// A host sends single chunks to another host that rebuilds its data.
@@ -170,6 +172,7 @@ impl ClusterFeature {
             Self::Deferrals
             | Self::RepeatedReads
             | Self::RetryMatch
+            | Self::DataLossChecks
             | Self::FileList
             | Self::SingleChunks
             | Self::LogBundles

@@ -26,6 +26,8 @@ pub(crate) fn revisions_to_back_up(state: &State) -> Vec<RevisionRecord> {
                 progress: None,
                 deferred: Vec::new(),
                 allow_edited_migrations: false,
+                strict_checks: false,
+                allowed_losses: Vec::new(),
                 ..decode_revision(record)
             }
             .encode_to_vec()

@@ -16,12 +16,13 @@
 //! | `submission` | what a new revision takes from the cluster, and whether it is needed |
 //! | `observed` | the cluster's state |
 //! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
-//! | `trials` | the dry runs of modules, and the verdict on them |
+//! | `trials`, `data_losses` | the dry runs of modules, and the verdict on them |
 //! | `differences`, `text` | texts for people |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod data_losses;
 mod differences;
 pub mod file;
 mod history;
@@ -34,6 +35,7 @@ mod submission;
 mod text;
 mod trials;
 
+pub use data_losses::{data_loss_refusal, describe_loss};
 pub use differences::differences;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use manifest::check_manifest;
@@ -43,4 +45,4 @@ pub use request::{DraftError, draft};
 pub use steps::{Change, Step};
 pub use submission::{PlannedRevision, plan_submission};
 pub use text::list_names;
-pub use trials::{Trial, describe_edited_migration, describe_effects, no_downgrade_message};
+pub use trials::{Trial, describe_edited_migration, describe_effects, describe_newer_data, no_downgrade_message};

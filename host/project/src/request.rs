@@ -99,6 +99,8 @@ pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, 
         id: request.id,
         deferred: Vec::from_iter(BTreeSet::from_iter(request.defer.iter().cloned())),
         allow_edited_migrations: request.allow_edited_migrations && !request.defer.is_empty(),
+        strict_checks: request.strict_checks && !request.defer.is_empty(),
+        allowed_losses: if request.defer.is_empty() { Vec::new() } else { request.allowed_losses.clone() },
         progress: Some(RevisionProgress { state: State::Running.into(), ..RevisionProgress::default() }),
         ..Revision::default()
     };

@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use telegraft_ports::{cause::Migration, sizes::format_count};
-use telegraft_proto::v1::{DryRunReport, EditedMigration, MachineDryRun, TryModule};
+use telegraft_proto::v1::{DeployProject, DryRunReport, MachineDryRun, TryModule, edited_migration::Kind};
 
 use crate::{
+    data_losses::{data_loss_refusal, describe_loss, total_losses},
     observed::ObservedMachine,
     steps::Step,
     text::{counted, list_names, printable},
@@ -51,14 +52,35 @@ impl Trial {
             .is_some_and(|active| active.name == report.name && report.schema < active.schema)
     }
 
-    /// The message about a migration that was edited after it ran, if there is one. A return to an earlier module is
-    /// exempt, because it may undo such an edit.
-    pub(crate) fn edited_migration_message(&self) -> Option<String> {
-        if self.request.returns {
+    /// Why the module's migrations do not continue those that the machines have run, unless the request allows that. A
+    /// return to an earlier module is exempt, because it may undo an edit.
+    pub(crate) fn diverged_migrations_message(&self, request: &DeployProject) -> Option<String> {
+        if self.request.returns || request.allow_edited_migrations {
             return None;
         }
-        let edited = describe_edited_migration(self.reports.first()?)?;
-        Some(format!("{}: {edited}", list_names(&self.machines)))
+        let first = self.reports.first()?;
+        let machines = list_names(&self.machines);
+        if request.for_dev
+            && let Some(newer_data) = describe_newer_data(first)
+        {
+            return Some(format!("{machines}: {newer_data}"));
+        }
+        let edited = first.edited_migration.as_ref()?;
+        if edited.only_parameters && !request.strict_checks {
+            return None;
+        }
+        let may_be_harmless = edited.kind() == Kind::Unspecified && !request.for_dev;
+        let advice =
+            if may_be_harmless { "\n  if the edit changes nothing, add --allow-edited-migrations" } else { "" };
+        Some(format!("{machines}: {}{advice}", describe_edited_migration(first)?))
+    }
+
+    /// The message about data that would be lost, unless the request allows that.
+    pub(crate) fn data_loss_message(&self, request: &DeployProject) -> Option<String> {
+        if !request.strict_checks || request.for_dev {
+            return None;
+        }
+        data_loss_refusal(self.machines.iter().zip(&self.reports), &request.allowed_losses)
     }
 
     /// The message about changes that break deployed clients, if there are any.
@@ -89,7 +111,11 @@ impl Trial {
             return Some(no_downgrade_message(&self.target));
         }
         let (machine, report) = self.machines.iter().zip(&self.reports).find(|(_, one)| !one.refused.is_empty())?;
-        Some(refusal_message(machine, report))
+        let refusal = refusal_message(machine, report);
+        if self.request.returns && self.lowers_schema(report) {
+            return Some(format!("{refusal}\n  {}", discard_advice(&self.target)));
+        }
+        Some(refusal)
     }
 
     /// Adds the reports to their step.
@@ -98,16 +124,20 @@ impl Trial {
         {
             let wait = Duration::from_micros(self.reports.iter().map(|report| report.wait_us).max().unwrap_or(0));
             let tried = counted(self.reports.len() as u64, "machine");
-            step.details.extend(describe_effects(first));
+            let data_losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
+            step.details.extend(describe_effects(&DryRunReport { data_losses, ..first.clone() }));
             step.details.push(format!(
                 "tried on copies of {tried}: writes would wait up to {:.1} ms",
                 wait.as_secs_f64() * 1e3
             ));
-        } else {
-            step.details.extend(self.reports.iter().take(1).flat_map(breaking_change_lines));
+        } else if let Some(first) = self.reports.first() {
+            step.details.extend(describe_edited_migration(first).map(|edited| format!("warning: {edited}")));
+            step.details.extend(breaking_change_lines(first));
         }
         if self.request.returns && self.reports.first().is_some_and(|first| self.lowers_schema(first)) {
             step.details.push("runs the downgrades of its migrations: what they drop is lost".to_owned());
+            let losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
+            step.details.extend(losses.iter().map(|loss| format!("loses {}", describe_loss(loss))));
         }
         for (machine, mut report) in self.machines.into_iter().zip(self.reports) {
             report.service.clear();
@@ -119,9 +149,14 @@ impl Trial {
 /// Why machines cannot return to a module with a lower schema version.
 #[must_use]
 pub fn no_downgrade_message(machines: &str) -> String {
+    format!("{machines} has migrated its data, and its module has no downgrade. {}", discard_advice(machines))
+}
+
+/// The ways out for machines whose data cannot be downgraded.
+fn discard_advice(machines: &str) -> String {
     format!(
-        "{machines} has migrated its data, and its module has no downgrade. Deploy a correction instead, or give up all writes \
-         since then with `telegraft module rollback --machine '{machines}' --discard-since-activation`, and repeat this"
+        "Deploy a correction instead, or restore the data from before the migration, which gives up all writes since \
+         then: run `telegraft module rollback --machine '{machines}' --discard-since-activation`, and repeat this"
     )
 }
 
@@ -141,12 +176,14 @@ pub fn describe_effects(report: &DryRunReport) -> Vec<String> {
         (true, Some(from)) => format!("from schema version {from} to {}", report.schema),
         (false, _) => format!("with the same schema version, {}", report.schema),
     }];
+    lines.extend(report.migrations.iter().map(|name| format!("runs the migration {}", printable(name))));
     let changes = report.schema_changes.iter().take(CHANGES_SHOWN_MAX);
     lines.extend(changes.map(|one| format!("{} {} {}", one.change, one.kind, printable(&one.name))));
     if let more @ 1.. = report.schema_changes.len().saturating_sub(CHANGES_SHOWN_MAX) {
         lines.push(format!("and {} more changes of the schema", format_count(more as u64)));
     }
     lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", printable(&rows.table))));
+    lines.extend(report.data_losses.iter().map(|loss| format!("warning: loses {}", describe_loss(loss))));
     lines.extend(describe_edited_migration(report).map(|edited| format!("warning: {edited}")));
     lines.extend(breaking_change_lines(report));
     lines
@@ -156,18 +193,41 @@ fn breaking_change_lines(report: &DryRunReport) -> Vec<String> {
     report.breaking_changes.iter().map(|change| format!("breaks deployed clients: {}", printable(change))).collect()
 }
 
-/// Says which migration was edited after it ran, if one was.
+/// Says which migration was edited, removed or displaced after it ran, if one was, and what to do.
 #[must_use]
 pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
-    let EditedMigration { number, was, is } = report.edited_migration.as_ref()?;
-    let [was, is] = [was, is].map(|sql| match &**sql {
+    let edited = report.edited_migration.as_ref()?;
+    let [was, is] = [&edited.was, &edited.is].map(|sql| match &**sql {
         "" => "(no further statement)".to_owned(),
         sql => printable(&sql.split_whitespace().collect::<Vec<_>>().join(" ")),
     });
+    let label = if edited.name.is_empty() { edited.number.to_string() } else { format!("{:?}", edited.name) };
+    let migration = format!("migration {label} of {}", printable(&report.name));
+    Some(match edited.kind() {
+        Kind::Unspecified => format!(
+            "{migration} was edited after it ran, and a machine never runs it again. Put the change into a new \
+             migration\n  was: {was}\n  is:  {is}"
+        ),
+        Kind::Missing => format!(
+            "{migration} has run, and this version does not have it. Merge the branch that has it, or restore its name"
+        ),
+        Kind::Displaced => format!(
+            "{migration} is new, but stands before one that has run, as after a merge. It would never run, and the other \
+             would run twice. Move it to the end of the list. Migrations with names can be merged in any order\n  \
+             has run: {was}\n  is new:  {is}"
+        ),
+    })
+}
+
+/// Says that the machine has run more migrations than the module has, if so.
+#[must_use]
+pub fn describe_newer_data(report: &DryRunReport) -> Option<String> {
+    let applied = report.from_schema.filter(|applied| *applied > report.schema)?;
     Some(format!(
-        "migration {number} of {} was edited after it ran, and a machine never runs it again. Put the change into a new \
-         migration\n  was: {was}\n  is:  {is}",
-        printable(&report.name)
+        "the data has had {}, and this version of {} has only {}, as after a change of the branch",
+        counted(applied.into(), "migration"),
+        printable(&report.name),
+        report.schema
     ))
 }
 

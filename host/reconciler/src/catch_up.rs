@@ -47,8 +47,12 @@ impl ClusterApi {
         // own.
         self.await_prefix_change(machine.to_owned(), 0).await?;
         self.fence(machine).await?;
-        let allowances =
-            DeployProject { allow_edited_migrations: revision.allow_edited_migrations, ..DeployProject::default() };
+        let allowances = DeployProject {
+            allow_edited_migrations: revision.allow_edited_migrations,
+            strict_checks: revision.strict_checks,
+            allowed_losses: revision.allowed_losses.clone(),
+            ..DeployProject::default()
+        };
         let selectors = [machine.to_owned()];
         for _ in 0..PLANS_MAX {
             let observed = self.observe(project, &selectors).await?;

@@ -35,6 +35,7 @@ use telegraft_ports::cause::{BadOutput, LongKey};
 use crate::{
     cost::{keys::Keys, offsets},
     errors::is_guest_error,
+    journal::{Journal, JournalScope, TableEvent, TableEventKind},
     marks::{ChangeMarks, Mark},
     names::quote,
     outputs::{Output, Outputs},
@@ -75,6 +76,8 @@ pub(crate) struct EffectsSavepoint {
     tables: Option<BTreeMap<String, TableChanges>>,
     /// Number of changes of watched tables that are listed.
     listed: usize,
+    /// Number of rows in the journal.
+    journal_rows: usize,
 }
 
 /// The cost of a row change in addition to the statement's own steps.
@@ -99,6 +102,7 @@ struct Recorder {
     tables: Option<BTreeMap<String, TableChanges>>,
     /// The marks of all changed rows, also of the host's; `None` unless they were requested.
     changed: Option<ChangeMarks>,
+    journal_scope: JournalScope,
     entry: EntryEffects,
 }
 
@@ -128,6 +132,7 @@ struct EntryEffects {
     /// The number of changes that are listed of each; `None` for all.
     sample: Option<usize>,
     outputs: Outputs,
+    journal: Journal,
 }
 
 /// One side of a row change.
@@ -183,8 +188,12 @@ impl Effects {
 
     /// Adds an event or a change of an alarm.
     pub(crate) fn add(&self, output: Output) -> Result<(), BadOutput> {
-        let entry = &mut self.recorder().entry;
-        entry.outputs.push(output)?.encode(&mut entry.buffer);
+        let Recorder { entry, journal_scope, .. } = &mut *self.recorder();
+        let output = entry.outputs.push(output)?;
+        output.encode(&mut entry.buffer);
+        if *journal_scope == JournalScope::Effects {
+            entry.journal.outputs.push(output.clone());
+        }
         entry.hash_full_buffer();
         Ok(())
     }
@@ -211,8 +220,13 @@ impl Effects {
     /// Removes the changes of a failed statement from the list of watched rows. Unless the statement `is_undone` for
     /// certain, some of those changes may have stayed, so their tables count as changed in a way that is not listed.
     pub(crate) fn unlist(&self, before: &EffectsSavepoint, is_undone: bool) {
-        let outputs = &mut self.recorder().entry.outputs;
-        if is_undone { outputs.rows.truncate(before.listed) } else { outputs.unlist_rows_after(before.listed) }
+        let entry = &mut self.recorder().entry;
+        if is_undone {
+            entry.outputs.rows.truncate(before.listed);
+            entry.journal.rows.truncate(before.journal_rows);
+        } else {
+            entry.outputs.unlist_rows_after(before.listed);
+        }
     }
 
     /// Turns recording on when a guest's statement begins, and off when it ends.
@@ -284,12 +298,50 @@ impl Effects {
         self.recorder().tables.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
+    /// Sets what the journals of the following entries list.
+    pub fn keep_journal(&self, scope: JournalScope) {
+        self.recorder().journal_scope = scope;
+    }
+
+    pub(crate) fn journal_scope(&self) -> JournalScope {
+        self.recorder().journal_scope
+    }
+
+    /// Takes the journal of the newest entry. It is empty if that entry was undone.
+    pub fn take_journal(&self) -> Journal {
+        std::mem::take(&mut self.recorder().entry.journal)
+    }
+
+    pub(crate) fn add_table_event(&self, event: TableEvent) {
+        self.recorder().entry.journal.table_events.push(event);
+    }
+
+    /// Adds an event for each table that has fewer rows than `before` the statement that has just ended.
+    pub(crate) fn add_deletions_since(&self, before: &EffectsSavepoint) {
+        let Recorder { entry, tables, journal_scope: JournalScope::Tables, .. } = &mut *self.recorder() else { return };
+        for (table, now) in tables.iter().flatten() {
+            let earlier = before.tables.as_ref().and_then(|tables| tables.get(table)).copied().unwrap_or_default();
+            let inserted = now.inserted.saturating_sub(earlier.inserted);
+            let deleted = now.deleted.saturating_sub(earlier.deleted);
+            if deleted > inserted {
+                let kind = TableEventKind::RowsDeleted(deleted - inserted);
+                entry.journal.table_events.push(TableEvent { table: table.clone(), kind });
+            }
+        }
+    }
+
     /// The effects so far, to which the next statement may have to be undone.
     pub(crate) fn savepoint(&self) -> EffectsSavepoint {
         let recorder = self.recorder();
         let grown = recorder.entry.growth_bytes;
         let listed = recorder.entry.outputs.rows.len();
-        EffectsSavepoint { rows_seen: recorder.rows_seen, growth_bytes: grown, tables: recorder.tables.clone(), listed }
+        EffectsSavepoint {
+            rows_seen: recorder.rows_seen,
+            growth_bytes: grown,
+            tables: recorder.tables.clone(),
+            listed,
+            journal_rows: recorder.entry.journal.rows.len(),
+        }
     }
 
     /// Restores the effects from before a statement that was undone. The statement must not have changed the schema.
@@ -299,6 +351,7 @@ impl Effects {
         recorder.tables.clone_from(&before.tables);
         recorder.entry.long_key = None;
         recorder.entry.outputs.rows.truncate(before.listed);
+        recorder.entry.journal.rows.truncate(before.journal_rows);
     }
 
     /// Sets the keys of the rows that the next statement writes, and whether the hook must check their length because
@@ -344,6 +397,9 @@ impl Effects {
             return RowCost::default();
         }
         let (bytes, offset) = recorder.record_change(table, case, &self.exceeds_data_limit);
+        if recorder.journal_scope == JournalScope::Effects {
+            recorder.entry.journal.add_row(table, case, bytes);
+        }
         let columns = u64::try_from(column_count(case)).unwrap_or_default();
         let mut steps = bytes as u64 / BYTES_PER_STEP.unsigned_abs() + columns / COLUMNS_PER_STEP;
         if let Some((keys, _)) = &recorder.entry.keys

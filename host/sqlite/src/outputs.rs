@@ -104,6 +104,25 @@ pub struct ChangedRow {
     pub new: Option<Vec<Value>>,
 }
 
+impl ChangedRow {
+    /// Copies the values that the pre-update hook reports.
+    pub(crate) fn read(table: &str, case: &PreUpdateCase) -> Self {
+        let old = match case {
+            PreUpdateCase::Delete(old) | PreUpdateCase::Update { old_value_accessor: old, .. } => {
+                Some((0..old.get_column_count()).map(|i| value(old.get_old_column_value(i))).collect())
+            }
+            _ => None,
+        };
+        let new = match case {
+            PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } => {
+                Some((0..new.get_column_count()).map(|i| value(new.get_new_column_value(i))).collect())
+            }
+            _ => None,
+        };
+        Self { table: table.to_owned(), old, new }
+    }
+}
+
 /// The outputs of one entry.
 #[derive(Debug, Default)]
 pub struct Outputs {
@@ -157,19 +176,7 @@ impl Outputs {
             }
             return;
         }
-        let old = match case {
-            PreUpdateCase::Delete(old) | PreUpdateCase::Update { old_value_accessor: old, .. } => {
-                Some((0..old.get_column_count()).map(|i| value(old.get_old_column_value(i))).collect())
-            }
-            _ => None,
-        };
-        let new = match case {
-            PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } => {
-                Some((0..new.get_column_count()).map(|i| value(new.get_new_column_value(i))).collect())
-            }
-            _ => None,
-        };
-        self.rows.push(ChangedRow { table: table.clone(), old, new });
+        self.rows.push(ChangedRow::read(table, case));
     }
 
     /// Removes the changes after the first `kept` from the list, because it is not known whether they were undone.

@@ -6,6 +6,7 @@ mod dev;
 mod file_keeping;
 mod files;
 mod halts;
+mod migrations;
 mod pages;
 mod retries;
 mod revisions;

@@ -13,10 +13,11 @@ use telegraft_proto::internal::{
     Activate, ChangeSettings, Command, InheritSettings, Limits, ModuleChunk, SetLimits, Setting, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
-use telegraft_sqlite::{SpaceDemand, TableChanges};
+use telegraft_sqlite::{JournalScope, SpaceDemand, TableChanges, TableEvent};
 use telegraft_wasm::{Cost, Inspection};
 
 use super::{
+    guest_tables::{MIGRATIONS_TABLE, migration_names},
     schema_changes::{Schema, SchemaChange},
     setup::TrialError,
 };
@@ -58,6 +59,10 @@ pub struct Activation {
     pub schema_changes: Vec<SchemaChange>,
     /// The changes of `init` to rows, by table.
     pub table_changes: BTreeMap<String, TableChanges>,
+    /// What `init` or a downgrade has dropped, deleted and renamed, in that order.
+    pub table_events: Vec<TableEvent>,
+    /// The names of the migrations that have run, as far as they have any.
+    pub migrations: Vec<String>,
     /// The cost of `init`.
     pub cost: Cost,
     /// How long its entry took, with the kept state and the commit. Writes wait so long.
@@ -105,6 +110,7 @@ pub(super) fn activate(
         ..Activate::default()
     });
     machine.measure(true);
+    machine.core().database()?.effects().keep_journal(JournalScope::Tables);
     let mut activation = Activation {
         from_schema,
         init_runs: from_schema.is_none_or(|from| from < inspection.schema),
@@ -130,12 +136,20 @@ pub(super) fn activate(
     }
     let table_changes = machine.take_table_changes();
     machine.measure(false);
+    let effects = machine.core().database()?.effects();
+    let table_events = effects.take_journal().table_events;
+    effects.keep_journal(JournalScope::Off);
     if limits.is_some() {
         set_limits(machine, own_limits)?;
     }
     if activation.refused.is_none() {
         activation.schema_changes = before.changes(&Schema::read(machine.core().conn()?)?);
         activation.table_changes = table_changes;
+        activation.table_events = table_events;
+        // The report names the migrations instead of the table that records them.
+        activation.schema_changes.retain(|change| change.name != MIGRATIONS_TABLE);
+        activation.table_changes.remove(MIGRATIONS_TABLE);
+        activation.migrations = migration_names(machine.core().conn()?, &inspection.name, from_schema.unwrap_or(0));
     }
     Ok(activation)
 }

@@ -1,21 +1,30 @@
 //! Dry runs: an activation on a copy of the live state, or on an empty database.
 
 use std::{
+    collections::BTreeMap,
     path::Path,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use telegraft_proto::v1::EditedMigration;
+use telegraft_proto::v1::{DataLoss, EditedMigration};
 use telegraft_raft::Index;
+use telegraft_sqlite::{Database, Image, TableEvent, on_large_stack};
 use telegraft_wasm::{Compiler, Inspection};
 
 use super::{
     candidate::{self, Activation, Candidate},
     copy::{leave_free, open_unsynced},
+    data_loss,
     edited_migrations::MigrationComparison,
     setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
-use crate::{ModuleRecord, options::MachineOptions};
+use crate::{
+    ModuleRecord,
+    apply::machine::SqliteMachine,
+    options::MachineOptions,
+    state::{keeper::StateKeeper, schema::DATABASE_FILE},
+};
 
 /// The result of a dry run.
 #[derive(Clone, Debug)]
@@ -34,6 +43,8 @@ pub struct DryRun {
     pub compile_time: Duration,
     /// A migration of the active module that differs in this one.
     pub edited: Option<EditedMigration>,
+    /// The rows and values that the activation deletes.
+    pub data_losses: Vec<DataLoss>,
 }
 
 /// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `reserve_bytes` free.
@@ -58,7 +69,16 @@ pub fn dry_run_on_empty(
     leave_free(machine.core().keeper(), reserve_bytes);
     let activation =
         candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
-    Ok(DryRun { inspection, activation, index: 0, database_bytes: 0, copy_time, compile_time, edited: None })
+    Ok(DryRun {
+        inspection,
+        activation,
+        index: 0,
+        database_bytes: 0,
+        copy_time,
+        compile_time,
+        edited: None,
+        data_losses: Vec::new(),
+    })
 }
 
 impl Trial<'_> {
@@ -80,12 +100,14 @@ impl Trial<'_> {
         let live = self.live_database()?;
         let index = live.index;
         let database_bytes = live.database.bytes();
+        let data_before = Arc::clone(&live.database);
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = started_at.elapsed();
         check_not_stopped(self.stop)?;
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
-        Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited })
+        let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
+        Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited, data_losses })
     }
 
     /// The first migration of the active module that the candidate has changed. `None` if there is none, or if the
@@ -104,4 +126,20 @@ impl Trial<'_> {
         MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
             .first_edited(&prepared, inspection.schema)
     }
+}
+
+/// Compares the database `before` a migration that had these events with the machine that has run it.
+fn find_data_losses(
+    before: Arc<dyn Image>,
+    migrated: &SqliteMachine,
+    events: &[TableEvent],
+    folder: &TrialFolder,
+) -> Result<Vec<DataLoss>, TrialError> {
+    if !data_loss::is_possible(events) {
+        return Ok(Vec::new());
+    }
+    let dir = folder.create_subfolder("before")?;
+    let _copy = StateKeeper::for_overlay(&dir, before, BTreeMap::new())?;
+    let before = on_large_stack(|| Database::open_writer(&dir.join(DATABASE_FILE)))?;
+    Ok(data_loss::find(before.host(), migrated.core().conn()?, events)?)
 }

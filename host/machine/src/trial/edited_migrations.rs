@@ -1,29 +1,126 @@
 //! Finds a migration that was edited after it ran. A machine never runs a migration again, so it would silently differ
 //! from a new one.
 //!
-//! A module does not tell its migrations apart, in any language. So `trace_init` runs on empty databases: the active
-//! module and then the candidate must run the same statements as the candidate alone.
+//! The host does not know a module's migrations. So `init` runs on empty databases: the active module and then the
+//! candidate must run the same statements as the candidate alone. A guest library records each named migration just
+//! before it runs, which tells their statements apart. These migrations may run in any order.
 
-use std::{cell::Cell, path::Path};
+use std::{cell::Cell, collections::BTreeMap, path::Path};
 
 use telegraft_ports::{CallAbort, MachineFault};
-use telegraft_proto::v1::EditedMigration;
-use telegraft_sqlite::Database;
+use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
+use telegraft_sqlite::{Database, Trace, Value};
 use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
-use super::setup::{StopCheck, TrialError, check_not_stopped};
+use super::{
+    guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE},
+    setup::{StopCheck, TrialError, check_not_stopped},
+    value_text::literal,
+};
 use crate::state::{active::ActiveModule, schema};
 
 /// Maximum number of statements of a call that are compared, and of migrations that are told apart.
 const STATEMENTS_MAX: usize = 2_000;
 const MIGRATIONS_MAX: u32 = 500;
 
-/// The statements of `trace_init` that may change something.
+/// A statement of `init` that may change something.
+#[derive(Clone)]
+struct Statement {
+    sql: String,
+    params: Vec<Value>,
+    /// The number of its migration, if that has a name.
+    migration: Option<u32>,
+}
+
+impl Statement {
+    fn has_text_of(&self, other: &Self) -> bool {
+        is_same(&self.sql, &other.sql)
+    }
+
+    fn repeats(&self, other: &Self) -> bool {
+        self.has_text_of(other) && self.params == other.params
+    }
+
+    /// Whether it keeps track of a backfill.
+    fn is_of_backfill(&self) -> bool {
+        BACKFILL_TABLES.iter().any(|table| self.sql.contains(table))
+    }
+
+    fn describe(&self) -> String {
+        if self.params.is_empty() {
+            return self.sql.clone();
+        }
+        format!("{} with {}", self.sql, self.params.iter().map(literal).collect::<Vec<_>>().join(", "))
+    }
+}
+
+/// The statements of a call of `init`.
 #[derive(Default)]
 struct Statements {
-    texts: Vec<String>,
+    list: Vec<Statement>,
+    /// The names of the migrations that it has recorded, by their numbers.
+    names: BTreeMap<u32, String>,
     /// Whether they are all.
     are_complete: bool,
+}
+
+impl Statements {
+    fn from_trace(trace: Trace, has_succeeded: bool) -> Self {
+        let are_complete = has_succeeded && trace.statement_count <= STATEMENTS_MAX as u64;
+        let mut statements = Self { are_complete, ..Self::default() };
+        let mut migration = None;
+        for traced in trace.statements.into_iter().take(STATEMENTS_MAX) {
+            let is_select = traced.sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
+            if traced.sql.contains(MIGRATIONS_TABLE) {
+                if let [_, Value::Integer(number), Value::Text(name)] = &traced.params[..]
+                    && let Ok(number) = u32::try_from(*number)
+                {
+                    statements.names.insert(number, name.clone());
+                    migration = Some(number);
+                }
+            } else if !is_select {
+                statements.list.push(Statement { sql: traced.sql, params: traced.params, migration });
+            }
+        }
+        statements
+    }
+
+    fn number_of(&self, name: &str) -> Option<u32> {
+        self.names.iter().find(|(_, own)| *own == name).map(|(number, _)| *number)
+    }
+
+    /// Numbers and sorts the named migrations as a machine does that has run `old`, up to the schema version `applied`.
+    /// Returns whether their order has changed.
+    fn sort_after(&mut self, old: &Self, applied: u32) -> bool {
+        let mut numbers = BTreeMap::new();
+        let mut last_number = applied;
+        for (own_number, name) in &self.names {
+            let has_run_without_name = *own_number <= applied && !old.names.contains_key(own_number);
+            let number = match old.number_of(name) {
+                Some(number) => number,
+                None if has_run_without_name => *own_number,
+                None => {
+                    last_number = last_number.saturating_add(1);
+                    last_number
+                }
+            };
+            numbers.insert(*own_number, number);
+        }
+        for statement in &mut self.list {
+            statement.migration = statement.migration.and_then(|own_number| numbers.get(&own_number).copied());
+        }
+        self.list.sort_by_key(|statement| statement.migration);
+        numbers.iter().any(|(own_number, number)| own_number != number)
+    }
+}
+
+/// The position of the first statement whose text differs; `None` if there is none, as far as both sides are known.
+fn first_differing_text(was: &Statements, is: &Statements) -> Option<usize> {
+    let place = was.list.iter().zip(&is.list).take_while(|(one, other)| one.has_text_of(other)).count();
+    let sides = [was, is];
+    let are_equal = sides.iter().all(|side| side.list.len() == place);
+    let is_cut_off_before_a_difference = sides.iter().any(|side| side.list.len() == place && !side.are_complete);
+    (!are_equal && !is_cut_off_before_a_difference).then_some(place)
 }
 
 /// Runs migrations.
@@ -42,53 +139,82 @@ impl MigrationComparison<'_> {
     pub fn first_edited(&self, candidate: &PreparedModule, schema: u32) -> Result<Option<EditedMigration>, TrialError> {
         let old = &self.active.prepared;
         let applied = self.active.record.schema;
-        // What an existing machine runs: the active module's migrations, and then the candidate's further ones.
         let (database, mut was) = self.trace_init(self.empty_database()?, old, None)?;
-        if was.are_complete
-            && schema > applied
-            && let Some(database) = database
-        {
-            let (_, rest) = self.trace_init(database, candidate, Some(applied))?;
-            was.texts.extend(rest.texts);
-            was.are_complete = rest.are_complete;
-        }
+        // What an existing machine runs after the active module's migrations.
+        let rest = match database {
+            Some(database) if was.are_complete && schema > applied => {
+                self.trace_init(database, candidate, Some(applied))?.1
+            }
+            _ => Statements { are_complete: was.are_complete, ..Statements::default() },
+        };
         // What a new machine runs.
-        let (_, is) = self.trace_init(self.empty_database()?, candidate, None)?;
-        // The position of the first statement that differs.
-        let place = was.texts.iter().zip(&is.texts).take_while(|(one, other)| is_same(one, other)).count();
-        let sides = [&was, &is];
-        let are_equal = sides.iter().all(|side| side.texts.len() == place);
-        let is_cut_off_before_a_difference = sides.iter().any(|side| side.texts.len() == place && !side.are_complete);
-        if are_equal || is_cut_off_before_a_difference {
+        let (_, mut is) = self.trace_init(self.empty_database()?, candidate, None)?;
+        if is.are_complete
+            && let Some((number, name)) = was.names.iter().find(|(_, name)| is.number_of(name).is_none())
+        {
+            let kind = Kind::Missing.into();
+            return Ok(Some(EditedMigration { number: *number, name: name.clone(), kind, ..Default::default() }));
+        }
+        let is_reordered = is.sort_after(&was, applied);
+        if is_reordered && !is.are_complete {
+            // The statements that are cut off would belong somewhere in the middle.
             return Ok(None);
         }
+        let old_count = was.list.len();
+        was.list.extend_from_slice(&rest.list);
+        was.are_complete = rest.are_complete;
+        // Parameters may be random, and are then equal only if all statements before them are. In another order, the
+        // work of backfills comes at other places too.
+        let comparable_count = if is_reordered { 0 } else { old_count };
+        if is_reordered {
+            was.list.retain(|statement| !statement.is_of_backfill());
+            is.list.retain(|statement| !statement.is_of_backfill());
+        }
+        let text_place = first_differing_text(&was, &is);
+        let mut pairs = was.list.iter().zip(&is.list).take(comparable_count);
+        let parameter_place = pairs.position(|(one, other)| one.params != other.params && !one.is_of_backfill());
+        let Some(place) = text_place.or(parameter_place) else { return Ok(None) };
+
         let old_number = self.migration_of(old, &was, place)?;
         let new_number = self.migration_of(candidate, &is, place)?;
         let number = old_number.min(new_number);
         // If a side's statement belongs to a later migration, the edited one lacks a statement on that side.
-        let text = |side: &Statements, side_number: u32| match side.texts.get(place) {
-            Some(text) if side_number == number => text.clone(),
+        let text = |side: &Statements, side_number: u32| match side.list.get(place) {
+            Some(statement) if side_number == number => statement.describe(),
             _ => String::new(),
         };
+        // After a merge, the machine would repeat a statement that it has run, and the one at `place` has only moved.
+        let displaced = was.list.get(place..comparable_count).unwrap_or_default();
+        let runs_twice = rest.list.first().is_some_and(|next| displaced.iter().any(|one| one.repeats(next)));
+        let has_moved = displaced.first().is_some_and(|first| is.list.iter().skip(place).any(|one| one.repeats(first)));
+        let kind = if runs_twice && has_moved { Kind::Displaced } else { Kind::Unspecified };
         Ok(Some(EditedMigration {
             number: number.min(applied),
+            name: was.names.get(&number.min(applied)).cloned().unwrap_or_default(),
             was: text(&was, old_number),
             is: text(&is, new_number),
+            kind: kind.into(),
+            only_parameters: text_place.is_none(),
         }))
     }
 
-    /// The number of the migration that has the statement at `place`, among `all` statements of the module's
-    /// `trace_init` from nothing.
+    /// The number of the migration that has the statement at `place`, among `all` statements of the module's `init`
+    /// from nothing.
     ///
-    /// A migration's first statement is found by running `trace_init` from the version before it on an empty database.
-    /// That works even if the statement then fails for lack of its tables.
+    /// The first statement of a migration without a name is found by running `init` from the version before it on an
+    /// empty database. That works even if the statement then fails for lack of its tables.
     fn migration_of(&self, module: &PreparedModule, all: &Statements, place: usize) -> Result<u32, TrialError> {
+        match all.list.get(place) {
+            Some(Statement { migration: Some(number), .. }) => return Ok(*number),
+            None if !all.names.is_empty() => return Ok(u32::MAX),
+            _ => {}
+        }
         let mut number = 1;
         let mut after = 0;
         for from in 1..=self.active.record.schema.min(MIGRATIONS_MAX) {
             let (_, later) = self.trace_init(self.empty_database()?, module, Some(from))?;
             let begin =
-                later.texts.first().and_then(|first| all.texts.iter().skip(after).position(|one| is_same(one, first)));
+                later.list.first().and_then(|first| all.list.iter().skip(after).position(|one| one.has_text_of(first)));
             match begin.map(|begin| after + begin) {
                 Some(begin) if begin > place => break,
                 Some(begin) => {
@@ -109,7 +235,7 @@ impl MigrationComparison<'_> {
         Ok(Box::new(database))
     }
 
-    /// Runs a module's `trace_init`, and returns the database, unless it is lost, with the statements that were not a
+    /// Runs a module's `init`, and returns the database, unless it is lost, with the statements that were not a
     /// `SELECT`.
     fn trace_init(
         &self,
@@ -137,11 +263,7 @@ impl MigrationComparison<'_> {
             }
             None => Default::default(),
         };
-        let are_complete = answer.is_ok() && trace.statement_count <= STATEMENTS_MAX as u64;
-        let changes = |sql: &String| !sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
-        let texts =
-            trace.statements.into_iter().take(STATEMENTS_MAX).map(|statement| statement.sql).filter(changes).collect();
-        Ok((database, Statements { texts, are_complete }))
+        Ok((database, Statements::from_trace(trace, answer.is_ok())))
     }
 }
 

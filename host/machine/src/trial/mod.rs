@@ -23,10 +23,14 @@
 mod candidate;
 mod changes;
 mod copy;
+mod data_loss;
 mod dry_run;
 mod edited_migrations;
+mod effect_differences;
 mod explain;
+mod guest_tables;
 mod import;
+mod lineage;
 mod live_check;
 mod migration_size;
 mod offline;
@@ -36,6 +40,7 @@ mod replay;
 mod schema_changes;
 mod setup;
 mod shrink;
+mod value_text;
 mod window;
 
 pub use telegraft_sqlite::SpaceDemand;

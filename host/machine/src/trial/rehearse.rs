@@ -18,16 +18,22 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_proto::v1::EffectDifference;
 use telegraft_raft::{Index, Storage};
+use telegraft_sqlite::fault;
 use telegraft_wasm::Inspection;
 
 use super::{
     candidate::{self, Candidate},
+    data_loss,
     dry_run::DryRun,
+    effect_differences::EffectComparison,
+    guest_tables::BACKFILL_TABLES,
+    lineage,
     past::apply_log_through,
-    replay::{Difference, ModuleSwitch, ReplayCost, SideBySide},
+    replay::{Difference, ModuleSwitch, ReplayCost, ReplayedEntry, SideBySide},
     setup::{StopCheck, Trial, TrialError, TrialFolder, check_not_stopped},
-    window::{ReplayStart, ReplayWindow, body_of, changes_the_module, read_entries},
+    window::{ReplayStart, ReplayWindow, read_entries},
 };
 use crate::{
     apply::machine::SqliteMachine,
@@ -43,6 +49,9 @@ const STEP_TIME: Duration = Duration::from_millis(20);
 const DIFFERENCES_MAX: u64 = 1_000;
 /// Maximum number of changes of the module that have a note of their own.
 const SWITCHES_NOTED_MAX: u64 = 20;
+
+const BACKFILL_NOTE: &str = "the candidate's migration has left a backfill, which takes its steps in the place of the \
+                             log's alarms. So rows that it has not reached may differ, and so may alarms";
 
 /// The stages of a rehearsal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +102,8 @@ pub struct Rehearsal {
     pub last_index: Index,
     /// Number of writes that were answered differently.
     pub differing: u64,
+    /// The tables and the other kinds of effects in which the modules differ.
+    pub effect_differences: Vec<EffectDifference>,
     /// The cost of the calls to the modules of the log.
     pub cost_before: ReplayCost,
     /// The cost of the calls to the candidate.
@@ -150,6 +161,7 @@ impl Trial<'_> {
             first_index: start.first,
             last_index: window.last,
             differing: 0,
+            effect_differences: Vec::new(),
             cost_before: ReplayCost::default(),
             cost_after: ReplayCost::default(),
             notes: Vec::new(),
@@ -160,13 +172,24 @@ impl Trial<'_> {
             return Ok(report);
         }
         report.notes.extend(note_on_fewer_writes(last, start, &window, refused));
-        let mut both = SideBySide::new(old, new);
+        let activation = &report.activation.activation;
+        if activation.schema_changes.iter().any(|change| BACKFILL_TABLES.contains(&&*change.name)) {
+            report.notes.push(BACKFILL_NOTE.to_owned());
+        }
+        let tables = lineage::trace(old.core().conn()?, &activation.table_events)
+            .map_err(|error| fault("cannot read the schema", error))?;
+        let mut both = SideBySide::new(old, new, EffectComparison::new(tables))?;
         let notes = replay(&mut both, log, start.first, &window, self.stop, on)?;
         report.notes.extend(notes);
         report.commands = both.commands;
         report.differing = both.differing;
         report.cost_before = both.before;
         report.cost_after = both.after;
+        report.effect_differences = both.effects.differences;
+        if both.effects.oversized_entries > 0 {
+            let count = both.effects.oversized_entries;
+            report.notes.push(format!("entries that change too many rows to compare these: {count}"));
+        }
         if both.left_out > 0 {
             let were = if both.left_out == 1 {
                 "1 entry among them was"
@@ -238,6 +261,7 @@ impl Trial<'_> {
                 discard(&new_dir);
                 continue;
             }
+            let data_losses = data_loss::find(old.core().conn()?, new.core().conn()?, &activation.table_events)?;
             candidate::rewind_applied_index(&mut new, base);
             new.continue_service_of(&old)?;
             // Reopen the old side, so that both begin as newly opened machines.
@@ -246,8 +270,16 @@ impl Trial<'_> {
             let (old, _) = self.open(copy)?;
             let inspection = inspection.clone();
             let compile_time = Duration::ZERO;
-            let activation =
-                DryRun { inspection, activation, index: base, database_bytes, copy_time, compile_time, edited: None };
+            let activation = DryRun {
+                inspection,
+                activation,
+                index: base,
+                database_bytes,
+                copy_time,
+                compile_time,
+                edited: None,
+                data_losses,
+            };
             return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });
         }
         Err(TrialError::NoCommands { since: window.active.record.activated_index })
@@ -307,29 +339,27 @@ fn replay(
     let total = window.last + 1 - first;
     let mut low = first;
     let mut step = 1;
-    let mut difference_count = 0;
     let mut switches = 0;
     while low <= window.last {
         on(RehearsalEvent::Progress { stage: RehearsalStage::Replaying, done: low - first, total });
         check_not_stopped(stop)?;
         let started_at = Instant::now();
-        let mut entries = read_entries(log, low, (window.last + 1).min(low + step))?;
-        // End the step at a change of the module, so that the change is reported before the differences that follow.
-        let change = entries.iter().position(|entry| body_of(entry).is_some_and(|body| changes_the_module(&body)));
-        entries.truncate(change.map_or(entries.len(), |at| at + 1));
+        let entries = read_entries(log, low, (window.last + 1).min(low + step))?;
         low += entries.len() as u64;
-        let switch = both.apply(&entries, |difference| {
-            difference_count += 1;
-            if difference_count <= DIFFERENCES_MAX {
+        for entry in &entries {
+            let ReplayedEntry { difference, switch } = both.apply(entry)?;
+            if let Some(difference) = difference
+                && both.differing <= DIFFERENCES_MAX
+            {
                 on(RehearsalEvent::Difference(Box::new(difference)));
             }
-        })?;
-        if let Some(switch) = switch {
-            switches += 1;
-            if switches <= SWITCHES_NOTED_MAX {
-                notes.push(describe_switch(&switch, both));
+            if let Some(switch) = switch {
+                switches += 1;
+                if switches <= SWITCHES_NOTED_MAX {
+                    notes.push(describe_switch(&switch, both));
+                }
+                report_module(both, on);
             }
-            report_module(both, on);
         }
         // The number of entries in a step adapts to their speed, so that `stop` is checked often enough.
         step = match started_at.elapsed() {

@@ -1,4 +1,4 @@
-//! Replays the same writes on two machines side by side, and compares answers and costs. One follows the log unchanged,
+//! Replays the same writes on two machines side by side, and compares answers, effects and costs. One follows the log unchanged,
 //! with every change of its module; the other has the candidate throughout.
 
 use bytes::Bytes;
@@ -10,10 +10,12 @@ use telegraft_proto::{
     v1::RolledBack,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
+use telegraft_sqlite::{Journal, JournalScope};
 use telegraft_wasm::Cost;
 
 use super::{
     candidate::{nanoseconds, stalled_error},
+    effect_differences::{EffectComparison, EntryEffects},
     setup::TrialError,
     window::body_of,
 };
@@ -109,6 +111,12 @@ pub(super) struct ModuleSwitch {
     pub rolled_back: Option<RolledBack>,
 }
 
+/// What is to be reported of one entry.
+pub(super) struct ReplayedEntry {
+    pub difference: Option<Difference>,
+    pub switch: Option<ModuleSwitch>,
+}
+
 /// Two machines at the same index, and the cost of their calls so far.
 pub(super) struct SideBySide {
     /// The machine that follows the log unchanged.
@@ -123,66 +131,66 @@ pub(super) struct SideBySide {
     pub differing: u64,
     /// Number of entries that were left out on the new side, except changes of the module.
     pub left_out: u64,
+    pub effects: EffectComparison,
 }
 
 impl SideBySide {
-    pub(super) fn new(mut old: SqliteMachine, mut new: SqliteMachine) -> SideBySide {
-        old.measure(true);
-        new.measure(true);
+    pub(super) fn new(
+        mut old: SqliteMachine,
+        mut new: SqliteMachine,
+        effects: EffectComparison,
+    ) -> Result<SideBySide, TrialError> {
+        for machine in [&mut old, &mut new] {
+            machine.measure(true);
+            machine.core().database()?.effects().keep_journal(JournalScope::Effects);
+        }
         let before = ReplayCost::default();
         let after = ReplayCost::default();
-        SideBySide { old, new, before, after, commands: 0, differing: 0, left_out: 0 }
+        Ok(SideBySide { old, new, before, after, commands: 0, differing: 0, left_out: 0, effects })
     }
 
-    /// Applies `entries` on both sides, and reports different answers. An entry that may change the module must be the
-    /// last one. Returns the change if there was one.
-    pub(super) fn apply(
-        &mut self,
-        entries: &[Entry],
-        mut on: impl FnMut(Difference),
-    ) -> Result<Option<ModuleSwitch>, TrialError> {
-        let bodies: Vec<Option<Body>> = entries.iter().map(body_of).collect();
-        let for_new: Vec<Entry> =
-            entries.iter().zip(&bodies).map(|(entry, body)| self.entry_for_candidate(entry, body)).collect();
-        let active_since = self.old.core().committed().meta.activated;
-        let old = answers(&mut self.old, entries)?;
-        let new = answers(&mut self.new, &for_new)?;
-        let mut switch = None;
-        let now_since = self.old.core().committed().meta.activated;
-        for (((entry, body), before), after) in entries.iter().zip(bodies).zip(old).zip(new) {
-            if entry.index == now_since && now_since != active_since {
-                // `entry_for_candidate` has counted this entry as left out, but a change of the module is reported
-                // separately.
-                self.left_out -= 1;
-                switch =
-                    Some(ModuleSwitch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.outcome) });
-            }
-            let call = match body {
-                Some(Body::Call(call) | Body::Delivery(Delivery { call: Some(call), .. })) => {
-                    self.commands += 1;
-                    self.before.add(&before.outcome, &before.cost);
-                    self.after.add(&after.outcome, &after.cost);
-                    call
-                }
-                // These are compared, but are not among the writes that were asked for.
-                Some(Body::FireAlarm(_)) => Call { method: ON_ALARM.to_owned(), payload: Bytes::new() },
-                Some(Body::EndCalls(_) | Body::HandleResult(_)) => {
-                    Call { method: ON_RESULT.to_owned(), payload: Bytes::new() }
-                }
-                _ => continue,
-            };
-            if before.outcome != after.outcome {
-                self.differing += 1;
-                on(Difference {
-                    index: entry.index,
-                    method: call.method,
-                    payload: truncated(&call.payload),
-                    before: before.into_answer(),
-                    after: after.into_answer(),
-                });
-            }
+    /// Applies an entry on both sides, and compares them. A journal covers one entry, so entries are not batched.
+    pub(super) fn apply(&mut self, entry: &Entry) -> Result<ReplayedEntry, TrialError> {
+        let body = body_of(entry);
+        let for_new = self.entry_for_candidate(entry, &body);
+        let before = apply_measured(&mut self.old, entry)?;
+        let after = apply_measured(&mut self.new, &for_new)?;
+        let mut replayed = ReplayedEntry { difference: None, switch: None };
+        if self.old.core().committed().meta.activated == entry.index {
+            // `entry_for_candidate` has counted this entry as left out, but a change of the module is reported
+            // separately.
+            self.left_out -= 1;
+            replayed.switch =
+                Some(ModuleSwitch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.outcome) });
         }
-        Ok(switch)
+        let call = match body {
+            Some(Body::Call(call) | Body::Delivery(Delivery { call: Some(call), .. })) => {
+                self.commands += 1;
+                self.before.add(&before.outcome, &before.cost);
+                self.after.add(&after.outcome, &after.cost);
+                call
+            }
+            // These are compared, but are not among the writes that were asked for.
+            Some(Body::FireAlarm(_)) => Call { method: ON_ALARM.to_owned(), payload: Bytes::new() },
+            Some(Body::EndCalls(_) | Body::HandleResult(_)) => {
+                Call { method: ON_RESULT.to_owned(), payload: Bytes::new() }
+            }
+            _ => return Ok(replayed),
+        };
+        let old_effects = EntryEffects { journal: &before.journal, conn: self.old.core().conn()? };
+        let new_effects = EntryEffects { journal: &after.journal, conn: self.new.core().conn()? };
+        self.effects.add_entry(entry.index, &call.method, old_effects, new_effects)?;
+        if before.outcome != after.outcome {
+            self.differing += 1;
+            replayed.difference = Some(Difference {
+                index: entry.index,
+                method: call.method,
+                payload: truncated(&call.payload),
+                before: before.into_answer(),
+                after: after.into_answer(),
+            });
+        }
+        Ok(replayed)
     }
 
     /// The entry as the new side applies it: without effect, at the same index, if it would have another meaning there. This
@@ -228,39 +236,30 @@ fn rolled_back(body: Option<&Body>, outcome: &Outcome) -> Option<RolledBack> {
     }
 }
 
-/// The whole outcome of an entry on one side, and its cost.
+/// The whole outcome of an entry on one side, its cost and its effects.
 struct MeasuredOutcome {
     outcome: Outcome,
     cost: Cost,
+    journal: Journal,
 }
 
 impl MeasuredOutcome {
     /// The form for a report, with a reply of bounded size.
     fn into_answer(self) -> Answer {
-        let Self { outcome, cost } = self;
+        let Self { outcome, cost, .. } = self;
         let reply_bytes = outcome.as_ref().map_or(0, |reply| reply.len() as u64);
         Answer { outcome: outcome.map(|reply| truncated(&reply)), reply_bytes, cost }
     }
 }
 
-/// Applies `entries`, and returns an outcome and a cost for each.
-fn answers(machine: &mut SqliteMachine, entries: &[Entry]) -> Result<Vec<MeasuredOutcome>, TrialError> {
-    let outcomes = machine.apply(entries)?;
+fn apply_measured(machine: &mut SqliteMachine, entry: &Entry) -> Result<MeasuredOutcome, TrialError> {
+    let outcome = machine.apply(std::slice::from_ref(entry))?.pop().ok_or_else(|| stalled_error(machine))?;
     // Discard the proposals: a trial proposes nothing.
     machine.take_proposals();
     machine.take_table_changes();
-    let mut costs = machine.take_costs();
-    // An entry may run twice, if a later one aborted the transaction: the last run counts.
-    costs.reverse();
-    if outcomes.len() != entries.len() {
-        return Err(stalled_error(machine));
-    }
-    let cost = |index: Index| costs.iter().find(|(at, _)| *at == index).map(|(_, cost)| *cost).unwrap_or_default();
-    Ok(entries
-        .iter()
-        .zip(outcomes)
-        .map(|(entry, outcome)| MeasuredOutcome { outcome, cost: cost(entry.index) })
-        .collect())
+    // An entry may run twice: the last run counts.
+    let cost = machine.take_costs().pop().map(|(_, cost)| cost).unwrap_or_default();
+    Ok(MeasuredOutcome { outcome, cost, journal: machine.core().database()?.effects().take_journal() })
 }
 
 fn truncated(bytes: &Bytes) -> Bytes {

@@ -171,7 +171,7 @@ pub(super) fn body_of(entry: &Entry) -> Option<Body> {
 }
 
 /// Whether the active module may change with this entry.
-pub(super) fn changes_the_module(body: &Body) -> bool {
+fn changes_the_module(body: &Body) -> bool {
     matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::SetEngine(_))
 }
 

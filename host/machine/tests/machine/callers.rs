@@ -43,7 +43,7 @@ fn token(principal: &str) -> Option<Caller> {
 }
 
 impl LoggedRig {
-    fn with(module: &[u8], reuse: bool) -> LoggedRig {
+    pub fn with(module: &[u8], reuse: bool) -> LoggedRig {
         let mut logged = LoggedRig::empty();
         logged.one(whole(module)).unwrap();
         logged.one(activation(module, reuse)).unwrap();
@@ -56,7 +56,7 @@ impl LoggedRig {
     }
 
     /// Rehearses all writes with this module.
-    fn rehearse_module(&self, module: &'static [u8]) -> Rehearsal {
+    pub fn rehearse_module(&self, module: &'static [u8]) -> Rehearsal {
         let candidate = Candidate {
             bytes: Bytes::from_static(module),
             limits_grow: true,

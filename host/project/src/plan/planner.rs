@@ -28,7 +28,7 @@ pub struct Plan {
     pub notes: Vec<String>,
     /// Why the steps must not be carried out. If there is any obstacle, none of them is.
     pub obstacles: Vec<String>,
-    /// The machines in which a migration was edited.
+    /// The machines that have run other migrations than their module has.
     pub edited: Vec<String>,
     /// The machines that are obstacles because they do not answer.
     pub unreachable: Vec<String>,
@@ -49,18 +49,14 @@ pub struct Plan {
 impl Plan {
     /// Evaluates the finished trials: each either becomes an obstacle, or adds its reports to its step.
     pub fn evaluate_trials(&mut self, request: &DeployProject) {
-        let advice =
-            if request.for_dev { "" } else { "\n  if the edit changes nothing, add --allow-edited-migrations" };
         for trial in std::mem::take(&mut self.trials) {
             let is_own = |step: &&mut Step| {
                 step.target == trial.target && matches!(step.change, Change::Activate(_) | Change::RollOut(_))
             };
-            if !request.allow_edited_migrations
-                && let Some(edit) = trial.edited_migration_message()
-            {
-                self.obstacles.push(edit + advice);
+            if let Some(divergence) = trial.diverged_migrations_message(request) {
+                self.obstacles.push(divergence);
                 self.edited.extend(trial.machines);
-            } else if let Some(obstacle) = trial.obstacle() {
+            } else if let Some(obstacle) = trial.obstacle().or_else(|| trial.data_loss_message(request)) {
                 self.obstacles.push(obstacle);
             } else if request.refuse_breaking_changes
                 && let Some(breakage) = trial.breaking_changes_message()

@@ -8,6 +8,7 @@ use crate::{
     effects::{TableSize, table_size},
     errors::{SqlEnd, end_call, fault},
     policy,
+    table_events::TableOperation,
 };
 
 /// Maximum bytes of memory for renaming a column. SQLite allocates space for as many new names as the longest
@@ -25,6 +26,8 @@ pub(super) struct DdlTableSizes {
     /// The tables' names, and whether each is dropped.
     tables: Vec<(String, bool)>,
     before: Vec<TableSize>,
+    /// For the journal of a trial.
+    operation: Option<TableOperation>,
 }
 
 impl DdlTableSizes {
@@ -39,12 +42,16 @@ impl DdlTableSizes {
         let ticks = ticks.map_err(|e| SqlEnd::Ended(fault("cannot count the pages of a table", e).into()))?;
         context.policy.expect_page_ticks(ticks);
         context.policy.effects().begin_ddl(tables.iter().map(|(table, _)| table.clone()));
-        Ok(DdlTableSizes { tables, before })
+        let operation = TableOperation::of_statement(context.policy, context.conn).map_err(columns_fault)?;
+        Ok(DdlTableSizes { tables, before, operation })
     }
 
     /// Counts by how much the statement has made the tables larger.
     pub(super) fn account(self, context: &mut StatementContext<'_>) -> Result<(), SqlEnd> {
-        let DdlTableSizes { tables, before } = self;
+        let DdlTableSizes { tables, before, operation } = self;
+        if let Some(operation) = operation {
+            operation.record(context.policy, context.conn).map_err(columns_fault)?;
+        }
         let after = sizes(context, &tables)?;
         let mut grown = 0_i64;
         for ((table, dropped), (before, after)) in tables.iter().zip(before.iter().zip(&after)) {
@@ -58,11 +65,15 @@ impl DdlTableSizes {
         }
         context.policy.effects().record_ddl(grown);
         let random = policy::tables_with_random_names(context.policy, context.conn, &tables);
-        if random.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
+        if random.map_err(columns_fault)? {
             return Err(end_call(Cause::RandomNames));
         }
         Ok(())
     }
+}
+
+fn columns_fault(error: rusqlite::Error) -> SqlEnd {
+    SqlEnd::Ended(fault("cannot read the columns of a table", error).into())
 }
 
 /// The size of each table. Reads every row, and charges for it.

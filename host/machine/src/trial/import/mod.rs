@@ -30,6 +30,7 @@ use self::{fill::Copier, shape::SchemaShape, source::SourceFile};
 use super::{
     candidate::{self, Candidate},
     copy::open_unsynced,
+    guest_tables::{BACKFILL_TABLES, migration_record_bytes},
     setup::TrialError,
 };
 use crate::{
@@ -43,9 +44,6 @@ use crate::{
         schema::{self, DATABASE_FILE, Meta, context},
     },
 };
-
-/// The guest libraries keep these while a backfill runs, which it never does in an empty machine.
-const BACKFILL_TABLES: [&str; 2] = ["telegraft_backfills", "telegraft_backfill_keys"];
 
 /// The import of a SQLite file.
 pub struct SqliteImport<'a> {
@@ -135,7 +133,7 @@ impl SqliteImport<'_> {
             open_unsynced(self.compiler, &self.create_subfolder("probe")?, MachineOptions::default())?;
         activate(&mut machine, &candidate, &inspection)?;
         let shape = SchemaShape::read(machine.core().conn()?)?;
-        let adds_data = machine.core().committed().meta.data_bytes > 0;
+        let adds_data = machine.core().committed().meta.data_bytes > migration_record_bytes(machine.core().conn()?);
         Ok(ModuleProbe { candidate, inspection, shape, adds_data })
     }
 

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use telegraft_ports::MachineFault;
 
 use super::source::{SourceObject, objects};
-use crate::state::schema::host_sql;
+use crate::{state::schema::host_sql, trial::guest_tables::MIGRATIONS_TABLE};
 
 /// Each part of a table, as it is compared and as it is shown. A column's type counts by its affinity
 /// (<https://www.sqlite.org/datatype3.html>, 3.1), of which INTEGER and NUMERIC store the same values.
@@ -45,7 +45,10 @@ impl SchemaShape {
         host_sql("the schema", || {
             let mut shape = BTreeMap::new();
             let mut select = conn.prepare(PARTS)?;
-            for object in objects(conn)?.into_iter().filter(|object| !object.table.starts_with("_telegraft_")) {
+            // A file from elsewhere has no record of migrations. The next one that runs makes it.
+            let is_compared =
+                |object: &SourceObject| !object.table.starts_with("_telegraft_") && object.table != MIGRATIONS_TABLE;
+            for object in objects(conn)?.into_iter().filter(is_compared) {
                 let parts = if object.kind == "table" {
                     let part = |row: &rusqlite::Row<'_>| Ok((normalized(&row.get::<_, String>(0)?), row.get(1)?));
                     select.query_map([&object.name], part)?.collect::<Result<_, _>>()?

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use telegraft_machine::trial::{self, Answer, Change, Difference, DryRun, Rehearsal, RehearsalStage, ReplayCost};
 use telegraft_proto::v1::{
-    DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
-    RehearsedAnswer, RehearsedModule, SchemaChange, TableChange, rehearsal_event::Event,
+    ComparedEffects, DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress,
+    RehearsalReport, RehearsedAnswer, RehearsedModule, SchemaChange, TableChange, rehearsal_event::Event,
 };
 use telegraft_server_base::telemetry::histogram::micros;
 use telegraft_server_cluster::{activations::requests::module_info, modules::trials::Report};
 
 /// Converts the report of a dry run.
 pub fn dry_run_report(report: DryRun) -> DryRunReport {
-    let DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited } = report;
+    let DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited, data_losses } = report;
     let (refused, refused_code) = match activation.refused {
         Some(rejection) => (rejection.message(), rejection.code() as i32),
         None => (String::new(), 0),
@@ -47,6 +47,8 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         database_bytes,
         service: inspection.service.into(),
         edited_migration: edited,
+        data_losses,
+        migrations: activation.migrations,
     }
 }
 
@@ -124,6 +126,7 @@ fn rehearsal_report(report: Rehearsal) -> RehearsalReport {
         module_before: Some(module_info(&report.before, true)),
         service_before: report.service_before.into(),
         notes: report.notes,
+        effects: Some(ComparedEffects { differences: report.effect_differences }),
     }
 }
 

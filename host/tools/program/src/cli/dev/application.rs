@@ -36,7 +36,7 @@ use crate::cli::project::{
     advice::ClusterFlags,
     build::Builder,
     display,
-    file::{file_error_failure, load},
+    file::{file_error_failure, has_strict_checks, load},
     submit::{SubmittedDeployment, submit},
 };
 
@@ -175,6 +175,7 @@ impl Application {
             output.line(&format!("note: {note}"));
         }
         self.left_out = wanted.left_out;
+        let entries = wanted.manifest.machines.clone();
         let request = DeployProject {
             project: name.clone(),
             manifest: Some(wanted.manifest),
@@ -183,9 +184,18 @@ impl Application {
             // The cluster is this command's own, whatever was deployed to it meanwhile.
             changes_environment: true,
             for_dev: true,
+            strict_checks: has_strict_checks(&file.folder)?,
             ..DeployProject::default()
         };
-        let mut submitted = submit(&self.target, request, files, output).await?;
+        let mut submitted = match submit(&self.target, request, files, output).await {
+            Ok(submitted) => submitted,
+            Err(mut failure) => {
+                if let Some(edited) = failure.details.edited.as_mut().filter(|edited| !edited.is_empty()) {
+                    *edited = start_over::with_linked_machines(&self.target, &entries, edited).await?;
+                }
+                return Err(failure);
+            }
+        };
         if !output.json {
             display::print(&submitted.plan, output);
         }

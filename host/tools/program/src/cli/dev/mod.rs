@@ -91,7 +91,8 @@ pub struct DevArgs {
     /// its telegraft.toml describes more than a module]
     #[arg(long, value_name = "DIR", conflicts_with = "source")]
     project: Option<PathBuf>,
-    /// Do not ask before a machine loses its data because one of its migrations was edited
+    /// Do not ask before a machine loses its data because a migration that it has run was edited or removed, as by a
+    /// change of the branch
     #[arg(long)]
     start_over: bool,
     /// Folder for data and logs

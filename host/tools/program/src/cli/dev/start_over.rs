@@ -1,4 +1,5 @@
-//! Lets machines of `telegraft dev` start over without their data, after one of their migrations was edited.
+//! Lets machines of `telegraft dev` start over without their data, after a migration that they have run was
+//! edited or removed.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -16,7 +17,11 @@ use telegraft_cli_base::{
     output::Output,
     streams::stderr_line,
 };
-use telegraft_proto::v1::{CreateMachine, RenameMachine};
+use telegraft_directory::Grant;
+use telegraft_proto::{
+    Selector,
+    v1::{CreateMachine, RenameMachine, WantedMachines},
+};
 use tokio::sync::{Mutex, mpsc};
 use tonic::Code;
 
@@ -40,6 +45,31 @@ pub fn edited_machines(failure: &Failure) -> Vec<String> {
     failure.details.edited.clone().unwrap_or_default()
 }
 
+/// Adds the machines that call those `names`, or are called by them, directly or through others. One that kept its data
+/// would refer to data that is gone. `entries` are those of the project's file.
+pub async fn with_linked_machines(
+    target: &Target,
+    entries: &[WantedMachines],
+    names: &[String],
+) -> Result<Vec<String>, Failure> {
+    let calls = |from: &WantedMachines, to: &WantedMachines| {
+        from.grants.iter().any(|grant| Selector(Grant::split(grant).machines.unwrap_or("*")).overlaps(&to.machines))
+    };
+    let has_named_machine = |entry: &&WantedMachines| names.iter().any(|name| Selector(&entry.machines).covers(name));
+    let mut unvisited: Vec<_> = entries.iter().filter(has_named_machine).collect();
+    let mut linked: Vec<&str> = Vec::new();
+    while let Some(entry) = unvisited.pop() {
+        for other in entries.iter().filter(|other| calls(entry, other) || calls(other, entry)) {
+            if !linked.contains(&&*other.machines) {
+                linked.push(&other.machines);
+                unvisited.push(other);
+            }
+        }
+    }
+    let all = machines::confirmed_list(&target.connect().await?).await?.into_iter().map(|machine| machine.name);
+    Ok(all.filter(|name| names.contains(name) || linked.iter().any(|entry| Selector(entry).covers(name))).collect())
+}
+
 /// If a failure is about an edited migration, says that `--start-over` is about to delete data. Returns whether it has
 /// printed that, in which case the caller does not report the failure as an error. Prints nothing with `--json`.
 pub fn announce_if_edited(failure: &Failure, output: Output) -> bool {
@@ -48,7 +78,7 @@ pub fn announce_if_edited(failure: &Failure, output: Output) -> bool {
         return false;
     }
     let names = abbreviate_names(names.iter().map(String::as_str));
-    output.line(&format!("a migration was edited, so --start-over deletes the data of {names}"));
+    output.line(&format!("a migration was edited or removed, so --start-over deletes the data of {names}"));
     true
 }
 
@@ -64,14 +94,14 @@ pub async fn wait_for_consent(names: &[String], always: bool, output: Output) {
             let mut typed = TYPED_LINES.lock().await;
             // What was typed before the question is no answer to it.
             while typed.try_recv().is_ok() {}
-            stderr_line(format_args!("{offer} type y and Enter. Or undo the edit."));
+            stderr_line(format_args!("{offer} type y and Enter. Or undo the change."));
             while let Some(line) = typed.recv().await {
                 if matches!(line.trim(), "y" | "Y" | "yes") {
                     return;
                 }
             }
         } else {
-            stderr_line(format_args!("{offer} run `telegraft dev` with --start-over. Or undo the edit."));
+            stderr_line(format_args!("{offer} run `telegraft dev` with --start-over. Or undo the change."));
         }
     }
     std::future::pending().await

@@ -26,14 +26,17 @@ use telegraft_cli_base::{
     switch::activate,
 };
 use telegraft_directory::MAIN_NAME;
+use telegraft_project::{describe_edited_migration, describe_loss, describe_newer_data};
 use telegraft_proto::v1::{
-    Consistency, HostStatus, ListTemplates, ModuleInfo, PruneModules, SelectRows, SetTemplate, TakeSnapshot, Template,
+    Consistency, DryRunReport, HostStatus, ListTemplates, ModuleInfo, PruneModules, SelectRows, SetTemplate,
+    TakeSnapshot, Template,
 };
 
 use super::{build_inputs::BuildInputs, changes::ChangeWatcher, start_over};
 use crate::cli::{
     many::abbreviate_names,
     module::{author::build_with_progress, dry_runs, remove::prune_modules},
+    project::file::has_strict_checks,
 };
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
@@ -306,7 +309,7 @@ impl Watcher {
         if let Some(running) = active_module(connection).await?.filter(|running| running.digest != digest_of(bytes)) {
             // A failed dry run is ignored: if the module is refused, its activation says why.
             let tried = dry_runs::CandidateModule::new(bytes.clone(), self.reuse).try_on(connection).await;
-            if let Some(edited) = tried.ok().as_ref().and_then(telegraft_project::describe_edited_migration) {
+            if let Some(edited) = self.judge_migrations(&tried.unwrap_or_default())? {
                 for machine in machines::local_list(connection, "").await? {
                     let has_it = active_module(&connection.to_machine(&machine.name))
                         .await?
@@ -319,6 +322,20 @@ impl Watcher {
             }
         }
         ensure_active(connection, bytes.clone(), self.reuse, self.output).await
+    }
+
+    /// Says why the machine of a dry run cannot keep its data, if so. Otherwise prints the dry run's warnings.
+    fn judge_migrations(&self, report: &DryRunReport) -> Result<Option<String>, Failure> {
+        let divergence = describe_newer_data(report).or_else(|| describe_edited_migration(report));
+        let only_parameters = report.edited_migration.as_ref().is_some_and(|edited| edited.only_parameters);
+        if divergence.is_some() && (!only_parameters || has_strict_checks(self.source.path())?) {
+            return Ok(divergence);
+        }
+        let losses = report.data_losses.iter().map(|loss| format!("the migrations lose {}", describe_loss(loss)));
+        for warning in divergence.into_iter().chain(losses) {
+            stderr_line(format_args!("warning: {warning}"));
+        }
+        Ok(None)
     }
 
     /// Builds the module, and activates it in `main`.

@@ -37,7 +37,7 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
     let selection = Selection::resolve(target, &target.machine).await?.at_once(1);
     let module = CandidateModule::new(bytes, reuse);
     let tried = selection.run_each("dry runs", async |connection| module.try_on(&connection).await).await;
-    if let Some(refusal) = module.refusal.take() {
+    if let Some(refusal) = module.take_refusal() {
         return Err(refusal);
     }
     // Hosts of earlier releases report only the time of `init`, and leave `wait_us` at 0.
@@ -66,6 +66,8 @@ pub struct CandidateModule {
     bytes: Bytes,
     digest: String,
     reuse: bool,
+    /// Whether the cluster has the module, and `bytes` is empty.
+    is_stored: bool,
     /// Why a host has refused the module itself. No other machine is tried then.
     refusal: RefCell<Option<Failure>>,
 }
@@ -73,13 +75,28 @@ pub struct CandidateModule {
 impl CandidateModule {
     /// A module that no host has refused yet.
     pub fn new(bytes: Bytes, reuse: bool) -> Self {
-        Self { digest: digest_of(&bytes), bytes, reuse, refusal: RefCell::default() }
+        Self { digest: digest_of(&bytes), bytes, reuse, is_stored: false, refusal: RefCell::default() }
+    }
+
+    /// A module that has been uploaded.
+    pub fn stored(digest: String, reuse: bool) -> Self {
+        Self { digest, bytes: Bytes::new(), reuse, is_stored: true, refusal: RefCell::default() }
+    }
+
+    /// Why a host has refused the module itself, if one has.
+    pub fn take_refusal(&self) -> Option<Failure> {
+        self.refusal.take()
     }
 
     /// Makes a dry run of the module on the machine of a connection. The first attempt sends only the module's digest,
     /// because the host may still have the module from the dry run of another machine.
     pub async fn try_on(&self, connection: &Connection) -> Result<DryRunReport, Failure> {
-        let head = TryModule { reuse: self.reuse, digest: self.digest.clone(), ..TryModule::default() };
+        let head = TryModule {
+            reuse: self.reuse,
+            digest: self.digest.clone(),
+            stored: self.is_stored,
+            ..TryModule::default()
+        };
         let started_at = Instant::now();
         let mut bytes = Bytes::new();
         while self.refusal.borrow().is_none() {

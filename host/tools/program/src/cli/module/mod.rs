@@ -3,8 +3,10 @@
 pub mod author;
 pub mod client;
 pub mod compiler;
+mod data_loss;
 pub mod dry_runs;
 pub mod examples;
+mod rehearsal_verdict;
 pub mod remove;
 mod test;
 pub mod trial;
@@ -17,6 +19,7 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     advice::machine_flag,
     connect::{Connection, Target},
+    error_details::Cause,
     failure::Failure,
     files,
     modules::{info_json, list, read, upload},
@@ -28,6 +31,8 @@ use telegraft_proto::v1::{ActivatedModule, ModuleInfo, RolledBack, UploadedModul
 
 use self::{
     compiler::temporary_compiler,
+    data_loss::DataLossOptions,
+    dry_runs::CandidateModule,
     remove::{PruneArgs, RemoveArgs},
     trial::RehearseArgs,
 };
@@ -77,7 +82,8 @@ are deleted afterwards. One copy replays the log unchanged, including module cha
 is activated before the first write and stays active to the end. If FILE cannot be activated on a state that old, the replay \
 starts later, and the report says where and why. Writes from before the machine's first module do not count.
 
-Exit code 1: the activation would be refused, a reply differs, or there was no write to replay.")]
+Exit code 1: the activation would be refused, a reply differs, or there was no write to replay. With --strict or --accept, or if \
+FILE is in a project with `checks = \"strict\"`, also if rows, events, alarms, calls or files differ.")]
     Rehearse(RehearseArgs),
     /// List the uploaded modules, and which one is active
     List,
@@ -119,6 +125,8 @@ pub struct ActivateArgs {
     /// Needs a file
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    data_loss: DataLossOptions,
     #[command(flatten)]
     rollout: rollout::Options,
 }
@@ -164,6 +172,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                 let ModuleArgument::File(bytes) = wanted else {
                     return Err(Failure::usage("--dry-run takes a module's file, not a digest"));
                 };
+                args.data_loss.check(target, &CandidateModule::new(bytes.clone(), args.reuse)).await?;
                 if many::is_prefix(&target.machine) {
                     return dry_runs::run(target, bytes, args.reuse, output).await;
                 }
@@ -175,6 +184,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                 ModuleArgument::Digest(digest) => digest,
                 ModuleArgument::File(bytes) => upload(&connection, bytes, !output.json).await?.digest,
             };
+            args.data_loss.check(target, &CandidateModule::stored(digest.clone(), args.reuse)).await?;
             if many::is_prefix(&target.machine) {
                 return rollout::activate(target, &digest, args.reuse, &args.rollout, output).await;
             }
@@ -236,7 +246,15 @@ async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &Rollba
         (Some(digest), _) => digest.clone(),
         (None, active) => active.map(|module| module.digest.clone()).unwrap_or_default(),
     };
-    roll_back(connection, &from_digest, args.way.discard_since_activation).await
+    roll_back(connection, &from_digest, args.way.discard_since_activation).await.map_err(|mut failure| {
+        if failure.details.cause == Some(Cause::MigrationFailed) {
+            failure.message.push_str(
+                "\n  what to do: activate a corrected version. Or add --discard-since-activation, which restores the data \
+                 from before the migration, and gives up all writes since then",
+            );
+        }
+        failure
+    })
 }
 
 /// Prints an uploaded module. People also get the command that activates it in `machines`.
@@ -284,7 +302,9 @@ fn print_rolled_back(before: &[ModuleInfo], done: &RolledBack, output: Output) -
     output.line(&format!("from {} to {}, at log index {}", name(from), name(done.module.as_ref()), done.index));
     output.line(&match done.data.as_str() {
         "unchanged" => "the data is unchanged".to_owned(),
-        "downgraded" => "the data was migrated back to the older schema; nothing was lost".to_owned(),
+        "downgraded" => {
+            "the data was migrated back to the older schema; what the downgrade has dropped is lost".to_owned()
+        }
         "kept-state" => format!(
             "the data was restored to the state kept at the activation; the effects of {} since then are lost",
             counted(done.commands_lost, "write")

@@ -18,7 +18,8 @@ use telegraft_cli_base::{
     safe_text::{SafeText, marked_lines, one_line},
     token,
 };
-use telegraft_project::describe_edited_migration;
+use telegraft_project::{describe_edited_migration, describe_loss};
+use telegraft_proto::ON_ALARM;
 use telegraft_proto::v1::{
     DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
     RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
@@ -26,7 +27,8 @@ use telegraft_proto::v1::{
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
-use crate::cli::call::to_hex;
+use super::rehearsal_verdict::{Expectations, parse_subject};
+use crate::cli::{call::to_hex, project::file::has_strict_checks};
 
 /// Default deadline of a dry run: compiling a large module, and migrating a large state, can each take minutes.
 const DRY_RUN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
@@ -49,6 +51,13 @@ pub struct RehearseArgs {
     /// Keep one guest instance for many entries, as with `activate --reuse`
     #[arg(long)]
     reuse: bool,
+    /// Also fail if rows, events, alarms, calls or files differ [default: if FILE is in a project with
+    /// `checks = "strict"`]
+    #[arg(long)]
+    strict: bool,
+    /// Like --strict, but accept the differences in table:NAME, events, alarms, calls, files or replies. May be repeated
+    #[arg(long, value_name = "WHAT", value_parser = parse_subject)]
+    accept: Vec<String>,
 }
 
 /// Runs a dry run and prints what activating a component would do. A refused activation is a failure.
@@ -74,17 +83,19 @@ pub async fn request_dry_run(connection: &Connection, bytes: Bytes, head: TryMod
     Ok(report.map_err(|status| Failure::from_read_status("the dry run", &status))?.into_inner())
 }
 
-/// Runs a rehearsal and prints how another module would have answered the newest writes. Any difference is a failure.
+/// Runs a rehearsal and prints how another module would have applied the newest writes.
 ///
 /// # Errors
 ///
-/// Returns the cluster's refusal, or fails if there are differences.
+/// Returns the cluster's refusal, or fails if there are differences that count.
 pub async fn rehearse(
     connection: &Connection,
     bytes: Bytes,
     args: &RehearseArgs,
     output: Output,
 ) -> Result<(), Failure> {
+    let is_strict = args.strict || !args.accept.is_empty() || has_strict_checks(&args.file)?;
+    let expectations = Expectations { is_strict, accepted: args.accept.clone() };
     let machine = connection.machine.clone();
     let reuse = args.reuse;
     let last = args.last;
@@ -101,11 +112,11 @@ pub async fn rehearse(
         .await?;
     let sides = ComparedModules::from_rehearsal(&rehearsal);
     if output.json {
-        output.json(&rehearsal_json(&rehearsal, &sides))?;
+        output.json(&rehearsal_json(&rehearsal, &sides, &expectations))?;
     } else {
-        print_rehearsal(&rehearsal, &sides, output);
+        print_rehearsal(&rehearsal, &sides, &expectations, output);
     }
-    if is_safe(&rehearsal.report) { Ok(()) } else { Err(Failure::silent(FailureKind::Refused)) }
+    if expectations.are_met(&rehearsal.report) { Ok(()) } else { Err(Failure::silent(FailureKind::Refused)) }
 }
 
 /// Splits a module into chunks. `head` has everything but the bytes, and is sent with the first chunk.
@@ -175,13 +186,6 @@ fn rehearsal_bar() -> ProgressBar {
         bar.set_style(style);
     }
     bar
-}
-
-/// Whether the module is safe to activate: the activation would succeed, and at least one write was replayed and none
-/// got a different reply.
-fn is_safe(report: &RehearsalReport) -> bool {
-    let alike = report.commands > 0 && report.differing == 0;
-    alike && report.activation.as_ref().is_some_and(|activation| activation.refused.is_empty())
 }
 
 /// The modules on the two sides of the comparison.
@@ -254,6 +258,14 @@ fn answer_text(answer: &RehearsedAnswer, method: Option<&Method>) -> String {
     }
 }
 
+/// The reply of an entry that fires an alarm is the alarm's name.
+fn alarm_text(answer: &RehearsedAnswer) -> String {
+    if answer.reply.is_empty() {
+        return "no alarm is due".to_owned();
+    }
+    format!("fires the alarm {}", String::from_utf8_lossy(&answer.reply))
+}
+
 /// Decodes the reply of an answer. `None` if the host has truncated it, or if it is no known message.
 fn decode_reply(answer: &RehearsedAnswer, method: Option<&Method>) -> Option<Value> {
     let is_whole = answer.reply.len() as u64 == answer.reply_bytes;
@@ -290,15 +302,20 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         .collect();
     let refused = (!report.refused.is_empty())
         .then(|| json!({ "code": code_name(Code::from_i32(report.refused_code)), "message": report.refused }));
+    let losses: Vec<Value> = report
+        .data_losses
+        .iter()
+        .map(|loss| json!({ "table": loss.table, "column": loss.column, "count": loss.count }))
+        .collect();
     json!({
         "would_activate": report.refused.is_empty(), "refused": refused,
         "digest": report.digest, "name": report.name, "version": report.version,
         "schema": report.schema, "from_schema": report.from_schema, "init_runs": report.init_runs,
-        "schema_changes": schema, "table_changes": tables,
+        "schema_changes": schema, "table_changes": tables, "data_losses": losses, "migrations": report.migrations,
         "fuel": report.fuel, "sql_steps": report.sql_steps,
         "init_us": report.init_us, "copy_us": report.copy_us, "compile_us": report.compile_us, "wait_us": report.wait_us,
         "index": report.index, "database_bytes": report.database_bytes, "breaking_changes": report.breaking_changes,
-        "edited_migration": report.edited_migration.as_ref().map(|one| json!({ "number": one.number, "was": one.was, "is": one.is })),
+        "edited_migration": report.edited_migration.as_ref().map(|one| json!({ "number": one.number, "name": one.name, "was": one.was, "is": one.is })),
     })
 }
 
@@ -359,6 +376,7 @@ fn print_activation(report: &DryRunReport, output: Output) {
     if !report.refused.is_empty() {
         return;
     }
+    report.migrations.iter().for_each(|name| output.line(&format!("runs the migration {}", one_line(name))));
     if report.schema_changes.is_empty() {
         output.line("schema: no changes");
     } else {
@@ -378,9 +396,9 @@ fn print_activation(report: &DryRunReport, output: Output) {
         }
         output.print_table(&table);
     }
-    if report.table_changes.is_empty() {
+    if report.table_changes.is_empty() && report.data_losses.is_empty() {
         output.line("rows: no changes");
-    } else {
+    } else if !report.table_changes.is_empty() {
         output.line("");
         let mut table = output.table(&["table", "inserted", "updated", "deleted"]);
         for rows in &report.table_changes {
@@ -390,11 +408,14 @@ fn print_activation(report: &DryRunReport, output: Output) {
         }
         output.print_table(&table);
     }
+    for loss in &report.data_losses {
+        output.print(&output.verdict(&format!("warning: loses {}", describe_loss(loss)), false));
+    }
 }
 
 /// A rehearsal for `--json`. Throughout, `before` is the replay with the original modules and `after` that with the new
 /// one. `sides` has the methods that decode requests and answers.
-fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules) -> Value {
+fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules, expectations: &Expectations) -> Value {
     let report = &rehearsal.report;
     let cost = |cost: &Option<RehearsalCost>| {
         let c = cost.unwrap_or_default();
@@ -433,17 +454,17 @@ fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules) -> Value {
         .map(|m| json!({ "digest": m.digest, "name": m.name, "version": m.version, "schema": m.schema, "since": m.activated_index }))
         .collect();
     json!({
-        "safe": is_safe(report), "commands": report.commands, "differing": report.differing,
+        "safe": expectations.are_met(report), "commands": report.commands, "differing": report.differing,
         "first_index": report.first_index, "last_index": report.last_index, "notes": report.notes,
         "before": { "module": report.module_before.as_ref().map(info_json), "modules": modules, "cost": cost(&report.before) },
         "after": { "activation": report.activation.as_ref().map(dry_run_json), "cost": cost(&report.after) },
-        "differences": answers,
+        "differences": answers, "effect_differences": expectations.effects_json(report),
     })
 }
 
 /// Prints a rehearsal for people: the verdict, the costs with the original modules and the new one, the activation, and
-/// the answers that differ. If the activation is refused, only that is printed, with the notes.
-fn print_rehearsal(rehearsal: &Rehearsal, sides: &ComparedModules, output: Output) {
+/// the answers and effects that differ. If the activation is refused, only that is printed, with the notes.
+fn print_rehearsal(rehearsal: &Rehearsal, sides: &ComparedModules, expectations: &Expectations, output: Output) {
     let report = &rehearsal.report;
     let activation = report.activation.clone().unwrap_or_default();
     let print_notes = || report.notes.iter().for_each(|note| output.line(&format!("note: {note}")));
@@ -474,6 +495,10 @@ fn print_rehearsal(rehearsal: &Rehearsal, sides: &ComparedModules, output: Outpu
     print_activation(&activation, output);
 
     print_differences(rehearsal, sides, output);
+    expectations.print_effects(report, output);
+    if report.commands > 0 {
+        expectations.print_verdict(report, output);
+    }
 }
 
 /// Summarizes in one line whether the replies differ.
@@ -523,9 +548,16 @@ fn print_differences(rehearsal: &Rehearsal, sides: &ComparedModules, output: Out
         let module =
             if sides.sole_original_label().is_some() { String::new() } else { format!("  ({})", sides.label(*at)) };
         output.line(&format!("index {}  {}{module}", format_count(difference.index), one_line(&difference.method)));
-        output.line(&format!("  request {}", request_text(&difference.payload, old.as_ref().or(new.as_ref()))));
+        let is_alarm = difference.method == ON_ALARM;
+        if !is_alarm {
+            output.line(&format!("  request {}", request_text(&difference.payload, old.as_ref().or(new.as_ref()))));
+        }
         for (label, answer, method) in [("before", &difference.before, old), ("after ", &difference.after, new)] {
-            let text = answer.as_ref().map(|answer| answer_text(answer, method.as_ref())).unwrap_or_default();
+            let text = match answer {
+                Some(answer) if is_alarm && answer.code == 0 => alarm_text(answer),
+                Some(answer) => answer_text(answer, method.as_ref()),
+                None => String::new(),
+            };
             output.line(&format!("  {label}  {}", one_line(&text)));
         }
     }
@@ -568,6 +600,7 @@ mod tests {
 
     #[test]
     fn only_equal_answers_after_a_good_activation_are_safe() {
+        let is_safe = |report: &RehearsalReport| Expectations::default().are_met(report);
         let good = RehearsalReport { activation: Some(DryRunReport::default()), commands: 1, ..Default::default() };
         assert!(is_safe(&good));
         assert!(!is_safe(&RehearsalReport { commands: 0, ..good.clone() }));

@@ -83,7 +83,7 @@ Examples:
   telegraft deploy --rollback --defer team/7,team/12
   telegraft deploy --cancel
 
-The cluster finishes a deployment even if this command ends. It drops no machine and no data, and changes only what the project \
+The cluster finishes a deployment even if this command ends. It drops no machine, and changes only what the project \
 owns. It needs the permissions `access` and `inspect` for the cluster, and `modules` and `machines` for the project's machines. \
 docs/modules/projects.md has the keys of telegraft.toml.")]
 pub struct DeployArgs {
@@ -125,6 +125,10 @@ pub struct DeployArgs {
     /// Deploy although a migration was edited after it ran. The machines that have run it do not get the change
     #[arg(long, conflicts_with = "rollback")]
     allow_edited_migrations: bool,
+    /// Deploy although the migrations lose rows of this table, or values of this column. Only a project with
+    /// `checks = "strict"` needs this. May be repeated
+    #[arg(long, value_name = "TABLE[.COLUMN]", conflicts_with_all = ["status", "build_only", "cancel"])]
+    allow_data_loss: Vec<String>,
     /// Deploy although a change breaks deployed clients. Only a project with a derived service needs this
     #[arg(long, conflicts_with_all = ["status", "build_only"])]
     allow_breaking_changes: bool,
@@ -191,10 +195,17 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         changes_environment: args.change_environment,
         dry_run: args.dry_run,
         allow_edited_migrations: args.allow_edited_migrations,
+        strict_checks: file::has_strict_checks(&file.folder)?,
+        allowed_losses: args.allow_data_loss.clone(),
         defer: args.defer.clone(),
         list_unreachable: true,
         ..DeployProject::default()
     };
+    if request.strict_checks && !ClusterFeature::DataLossChecks.is_enabled_at(level) {
+        stderr_line(format_args!(
+            "warning: until all hosts are upgraded, nothing checks whether a migration loses data"
+        ));
+    }
     let mut files = DeploymentFiles::default();
     if args.revision.is_some() {
         // The revision has its modules and its page already. Only the hidden values, such as secrets, are sent again.

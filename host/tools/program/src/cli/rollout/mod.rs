@@ -113,7 +113,7 @@ impl RollbackOptions {
         }
         Err(Failure::usage(
             "--discard-since-activation loses everything written since the activation, and there is no terminal to confirm it \
-             (or --json is set)\n  what to do: first roll back without --discard-since-activation, which loses nothing; if that \
+             (or --json is set)\n  what to do: first roll back without --discard-since-activation, which keeps all writes; if that \
              is refused, the error says how many writes would be lost, and --yes confirms the loss",
         ))
     }
@@ -126,7 +126,7 @@ impl RollbackOptions {
         }
         let what = format!(
             "This restores {data} as it was when {module} was activated; everything written since is lost. (Without \
-             --discard-since-activation nothing can be lost: if a rollback needs it, the error says how many writes are lost.)"
+             --discard-since-activation no write is discarded: if a rollback needs it, the error says how many writes are lost.)"
         );
         let input = std::io::stdin();
         let mut prompt = std::io::stderr();

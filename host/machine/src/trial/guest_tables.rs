@@ -1,0 +1,59 @@
+//! The tables that hold a module's data, as opposed to those in which SQLite, the host, the guest libraries and text
+//! indexes keep their own records.
+
+use rusqlite::Connection;
+
+/// The table in which the guest libraries record the named migrations that have run.
+pub(super) const MIGRATIONS_TABLE: &str = "telegraft_migrations";
+
+/// The tables that the guest libraries keep while a backfill runs.
+pub(super) const BACKFILL_TABLES: [&str; 2] = ["telegraft_backfills", "telegraft_backfill_keys"];
+
+/// A column whose values statements write, as opposed to a generated one.
+pub(super) struct Column {
+    pub name: String,
+    /// Its position among all columns of the table, from 0.
+    pub position: usize,
+}
+
+/// The names of all tables, including those that hold none of the module's data.
+pub(super) fn table_names(conn: &Connection) -> rusqlite::Result<Vec<String>> {
+    let mut select =
+        conn.prepare("SELECT name FROM sqlite_schema WHERE type = 'table' ORDER BY name -- _telegraft_")?;
+    select.query_map([], |row| row.get(0))?.collect()
+}
+
+/// The columns of a table. There are none unless the table exists and holds the module's data.
+pub(super) fn data_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Column>> {
+    let is_of_library = table == MIGRATIONS_TABLE || BACKFILL_TABLES.contains(&table);
+    if is_of_library || table.starts_with("_telegraft_") || table.starts_with("sqlite_") {
+        return Ok(Vec::new());
+    }
+    let mut select = conn.prepare(
+        "SELECT c.name, c.cid FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c \
+         WHERE t.type = 'table' AND t.name = ?1 COLLATE NOCASE AND c.hidden = 0 ORDER BY c.cid -- _telegraft_",
+    )?;
+    let read = |row: &rusqlite::Row<'_>| Ok(Column { name: row.get(0)?, position: row.get::<_, u16>(1)?.into() });
+    let columns: Vec<Column> = select.query_map([table], read)?.collect::<Result<_, _>>()?;
+    let is_of_text_index = (table.ends_with("_rows") || table.ends_with("_words"))
+        && columns.iter().any(|column| column.name == "text_row");
+    Ok(if is_of_text_index { Vec::new() } else { columns })
+}
+
+/// The recorded names of a module's migrations after the schema version `from_schema`, in the order in which they ran.
+pub(super) fn migration_names(conn: &Connection, module: &str, from_schema: u32) -> Vec<String> {
+    let read = || -> rusqlite::Result<Vec<String>> {
+        let mut select = conn.prepare(
+            "SELECT name FROM telegraft_migrations WHERE module = ?1 AND position > ?2 ORDER BY position -- _telegraft_",
+        )?;
+        select.query_map(rusqlite::params![module, from_schema], |row| row.get(0))?.collect()
+    };
+    // The table is the module's own, so it may be missing or have any other form.
+    read().unwrap_or_default()
+}
+
+/// The logical bytes of the records of migrations.
+pub(super) fn migration_record_bytes(conn: &Connection) -> u64 {
+    let select = "SELECT sum(16 + octet_length(module) + octet_length(name)) FROM telegraft_migrations -- _telegraft_";
+    conn.query_row(select, [], |row| row.get::<_, u32>(0)).map_or(0, u64::from)
+}

@@ -1,0 +1,190 @@
+//! What a dry run says of migrations: the data that they lose, and whether they continue those that have run.
+
+use std::fmt::Write as _;
+
+use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
+
+use crate::{
+    probe::{PROBE, Probe, call},
+    trial::LoggedRig,
+};
+
+/// Where the probe's memory is free for a text, and for the parameters of a statement.
+const SQL_ADDRESS: usize = 0x8000;
+const TEXT_ADDRESS: usize = 0x9000;
+const PARAMS_ADDRESS: usize = 0xa000;
+
+/// Wasm text that writes bytes to the memory.
+fn store(address: usize, bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for (offset, byte) in bytes.iter().enumerate() {
+        write!(text, "(i32.store8 (i32.const {}) (i32.const {byte}))", address + offset).unwrap();
+    }
+    text
+}
+
+/// Wasm text that runs a statement, and returns its failure. Its parameters follow it, each after ` | `: numbers, and
+/// at most one text that is not empty.
+fn execute(statement: &str) -> String {
+    let mut parts = statement.split(" | ");
+    let sql = parts.next().unwrap();
+    let mut text = store(SQL_ADDRESS, sql.as_bytes());
+    let mut params = Vec::new();
+    for param in parts {
+        if let Ok(number) = param.parse::<u64>() {
+            params.extend([1, number]);
+        } else {
+            text += &store(TEXT_ADDRESS, param.as_bytes());
+            params.extend([3, ((param.len() as u64) << 32) | TEXT_ADDRESS as u64]);
+        }
+    }
+    text += &store(PARAMS_ADDRESS, &params.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>());
+    format!(
+        "{text} (call $execute (i32.const {SQL_ADDRESS}) (i32.const {}) (i32.const {PARAMS_ADDRESS}) (i32.const {}) (i32.const 0x100))
+         (if (i32.load8_u (i32.const 0x100)) (then (return (call $store_failure (i32.const 0x108)))))",
+        sql.len(),
+        params.len() / 2
+    )
+}
+
+/// A module with numbered migrations. Each has statements that are separated by semicolons.
+pub fn with_migrations(migrations: &[&str]) -> Probe {
+    let mut init = String::new();
+    for (place, migration) in migrations.iter().enumerate() {
+        let statements: String = migration.split(';').map(|statement| execute(statement.trim())).collect();
+        let is_pending = format!("(i32.le_u (i32.mul (local.get $some) (local.get $from)) (i32.const {place}))");
+        write!(init, "(if {is_pending} (then {statements}))").unwrap();
+    }
+    Probe { schema: u32::try_from(migrations.len()).unwrap(), init: ["", ""], init_text: init.leak(), ..PROBE }
+}
+
+const SCHEMA: &str = "CREATE TABLE rooms (id INTEGER PRIMARY KEY, name TEXT);
+    CREATE TABLE bookings (id INTEGER PRIMARY KEY, room INTEGER REFERENCES rooms ON DELETE CASCADE, minutes INTEGER, note TEXT, unused)";
+
+/// Two rooms with ten bookings, of which four have a note.
+fn bookings() -> LoggedRig {
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[SCHEMA]));
+    for sql in [
+        "INSERT INTO rooms VALUES (71, 'east'), (72, 'west')",
+        "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10)
+         INSERT INTO bookings SELECT i, 71 + i % 2, 15 * i, iif(i <= 4, 'note ' || i, NULL), NULL FROM n",
+    ] {
+        logged.one(call("execute", sql)).unwrap();
+    }
+    logged
+}
+
+fn losses(logged: &LoggedRig, migration: &str) -> String {
+    let run = logged.dry_run(&with_migrations(&[SCHEMA, migration])).unwrap();
+    assert_eq!((&run.activation.refused, &run.edited), (&None, &None), "{migration}");
+    let losses = run.data_losses.iter().map(|loss| format!("{} {} {}", loss.count, loss.table, loss.column));
+    losses.map(|loss| loss.trim().to_owned()).collect::<Vec<_>>().join(", ")
+}
+
+/// The four steps that replace the bookings by a table with these columns.
+fn replacement(columns: &str, copy: &str) -> String {
+    format!(
+        "CREATE TABLE b (id INTEGER PRIMARY KEY, {columns}); INSERT INTO b {copy}; DROP TABLE bookings;
+         ALTER TABLE b RENAME TO bookings"
+    )
+}
+
+#[test]
+fn a_dry_run_counts_the_rows_and_values_that_a_migration_loses() {
+    let logged = bookings();
+    let all_columns = "room, minutes DEFAULT 0, note, unused";
+    for (migration, expected) in [
+        (&*replacement(all_columns, "SELECT * FROM b"), "10 bookings"),
+        (&replacement(all_columns, "SELECT * FROM bookings WHERE id > 3"), "3 bookings"),
+        (&replacement("room, minutes", "SELECT id, room, minutes FROM bookings"), "4 bookings note"),
+        (&replacement(all_columns, "(id, room) SELECT id, room FROM bookings"), "10 bookings minutes, 4 bookings note"),
+        ("DROP TABLE bookings", "10 bookings"),
+        ("DROP TABLE bookings; CREATE TABLE bookings (id INTEGER PRIMARY KEY, room, minutes, note)", "10 bookings"),
+        ("ALTER TABLE bookings DROP COLUMN note", "4 bookings note"),
+        ("ALTER TABLE bookings DROP COLUMN note; ALTER TABLE bookings ADD COLUMN note TEXT", "4 bookings note"),
+        ("ALTER TABLE bookings DROP COLUMN note; ALTER TABLE bookings ADD COLUMN remark TEXT", "4 bookings note"),
+        ("DELETE FROM bookings", "10 bookings"),
+        ("DELETE FROM rooms WHERE id = 71", "5 bookings, 1 rooms"),
+        ("DELETE FROM bookings WHERE id = 1; INSERT INTO bookings (id) VALUES (20), (21)", "1 bookings"),
+        ("ALTER TABLE bookings RENAME TO b; DELETE FROM b WHERE id < 3", "2 bookings"),
+    ] {
+        assert_eq!(losses(&logged, migration), expected, "{migration}");
+    }
+    assert_eq!(logged.rig.number("SELECT count(*) FROM bookings"), 10);
+    logged.nothing_is_left();
+}
+
+#[test]
+fn renames_copies_and_empty_columns_are_no_loss() {
+    let logged = bookings();
+    for migration in [
+        &*replacement("room, minutes CHECK (minutes > 0), note, unused", "SELECT * FROM bookings"),
+        &replacement("room, duration, remark", "SELECT id, room, minutes, note FROM bookings"),
+        &replacement("room, minutes REAL, note", "SELECT id, room, minutes * 1.5, ifnull(note, '') FROM bookings"),
+        "CREATE TABLE r (id INTEGER PRIMARY KEY, name TEXT NOT NULL); INSERT INTO r SELECT * FROM rooms; DROP TABLE rooms;
+         ALTER TABLE r RENAME TO rooms",
+        "ALTER TABLE bookings RENAME TO old; CREATE TABLE bookings AS SELECT * FROM old; DROP TABLE old",
+        "CREATE TABLE archive AS SELECT * FROM bookings; DROP TABLE bookings; CREATE TABLE bookings (id)",
+        "ALTER TABLE bookings RENAME TO visits; UPDATE visits SET id = id + 100, minutes = 1",
+        "ALTER TABLE bookings RENAME COLUMN minutes TO seconds; UPDATE bookings SET seconds = seconds * 60;
+         ALTER TABLE bookings DROP COLUMN unused",
+        "ALTER TABLE bookings ADD COLUMN remark; UPDATE bookings SET remark = note; ALTER TABLE bookings DROP COLUMN note",
+        "CREATE TABLE notes AS SELECT id, note FROM bookings WHERE note NOT NULL; ALTER TABLE bookings DROP COLUMN note",
+        "CREATE TABLE scratch AS SELECT * FROM bookings; DELETE FROM scratch; DROP TABLE scratch",
+        "REPLACE INTO bookings (id, room, minutes) VALUES (10, 71, 5)",
+        "CREATE TEXT INDEX by_note ON bookings (note); UPDATE bookings SET note = 'x'; DROP TEXT INDEX by_note",
+    ] {
+        assert_eq!(losses(&logged, migration), "", "{migration}");
+    }
+}
+
+/// What a machine that has run the `old` migrations says of the `new` ones.
+fn edited(old: &[&str], new: &[&str]) -> Option<EditedMigration> {
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(old));
+    logged.dry_run(&with_migrations(new)).unwrap().edited
+}
+
+const CREATE: &str = "CREATE TABLE services (name TEXT)";
+const MASSAGE: &str = "INSERT INTO services VALUES (?) | massage";
+const YOGA: &str = "INSERT INTO services VALUES (?) | yoga";
+
+#[test]
+fn a_numbered_migration_that_a_merge_has_displaced_is_told_from_an_edited_one() {
+    let summary =
+        |old: &[&str], new: &[&str]| edited(old, new).map(|one| (one.number, one.kind(), one.only_parameters));
+    let price = "ALTER TABLE services ADD COLUMN price";
+    let room = "ALTER TABLE services ADD COLUMN room";
+    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, MASSAGE, YOGA]), None);
+    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, YOGA, MASSAGE]), Some((2, Kind::Displaced, true)));
+    assert_eq!(summary(&[CREATE, price], &[CREATE, room, price]), Some((2, Kind::Displaced, false)));
+    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, YOGA]), Some((2, Kind::Unspecified, true)));
+    assert_eq!(summary(&[CREATE, price], &[CREATE, room, MASSAGE]), Some((2, Kind::Unspecified, false)));
+}
+
+/// A migration with the record that a guest library makes of it.
+fn named(number: u32, name: &str, statements: &str) -> String {
+    format!(
+        "CREATE TABLE IF NOT EXISTS telegraft_migrations (module, position PRIMARY KEY, name);
+         REPLACE INTO telegraft_migrations VALUES (?, ?, ?) | 0 | {number} | {name}; {statements}"
+    )
+}
+
+#[test]
+fn named_migrations_are_compared_by_their_names() {
+    let price = "ALTER TABLE services ADD COLUMN price";
+    let seed = "INSERT INTO services (name) VALUES ('yoga')";
+    let first = named(2, "seed", seed);
+    assert_eq!(edited(&[CREATE, seed], &[CREATE, &first]), None);
+
+    let missing = edited(&[CREATE, &first], &[CREATE, &named(2, "price", price)]).unwrap();
+    assert_eq!((missing.kind(), &*missing.name), (Kind::Missing, "seed"));
+
+    let second = named(3, "price", price);
+    assert_eq!(edited(&[CREATE, &first, &second], &[CREATE, &named(2, "price", price), &named(3, "seed", seed)]), None);
+
+    let other_seed = named(3, "seed", "DELETE FROM services");
+    let changed = edited(&[CREATE, &first, &second], &[CREATE, &named(2, "price", price), &other_seed]).unwrap();
+    assert_eq!((changed.kind(), &*changed.name, &*changed.was), (Kind::Unspecified, "seed", seed));
+}

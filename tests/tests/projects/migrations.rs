@@ -1,0 +1,146 @@
+//! The checks that keep a new version from harming data, as the command line offers them.
+
+use std::fs;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::json;
+use telegraft_modules::TELLER;
+use telegraft_tests::{
+    dev::{Dev, DevPorts},
+    polling::PATIENCE,
+    probe::{PROBE, Probe},
+};
+
+use super::Desk;
+use crate::access::closed::{ADMIN, refused};
+
+const MACHINES: &str = "name = 'desk'\nmachines.a.module = 'a.wasm'\nmachines.'t/*'.module = 'a.wasm'";
+const FILLED: Probe =
+    Probe { init: "CREATE TABLE t AS SELECT value AS k, value AS v FROM json_each('[1, 2, 3]')", ..PROBE };
+
+/// A later version, whose only statement is `migration`. A new machine cannot run it, so it counts as edited.
+fn migrating(schema: u32, migration: &'static str) -> Result<Vec<u8>> {
+    Probe { version: "2", schema, init: migration, ..PROBE }.build()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_strict_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    let write_project =
+        |checks: &str| fs::write(desk.0.file("telegraft.toml"), format!("checks = '{checks}'\n{MACHINES}"));
+    let run = async |line: &str| desk.0.run(1, ADMIN, line).await;
+    write_project("strict")?;
+    fs::write(desk.0.file("a.wasm"), FILLED.build()?)?;
+    desk.deploy("").await?;
+    for name in ["t/1", "t/2"] {
+        desk.run(&format!("machine create {name} --replicas 1")).await?;
+    }
+
+    fs::write(desk.0.file("a.wasm"), migrating(2, "DROP TABLE IF EXISTS t")?)?;
+    let deploy = "deploy FOLDER --allow-edited-migrations";
+    let words =
+        ["nothing was changed", "a: the migrations would lose", "3 rows of t", "6 rows of t", "--allow-data-loss t"];
+    refused(&run(deploy).await?, &words)?;
+    refused(&run(&format!("{deploy} --allow-data-loss t.v")).await?, &words)?;
+    let activate = "module activate FOLDER/a.wasm --refuse-data-loss";
+    refused(&run(&format!("{activate} --machine a")).await?, &["nothing was changed", "3 rows of t"])?;
+    refused(&run(&format!("{activate} --machine a --dry-run")).await?, &["3 rows of t"])?;
+    refused(&run(&format!("{activate} --machine t/*")).await?, &["t/1, t/2: the migrations", "6 rows of t"])?;
+    let tried = desk.run("module activate FOLDER/a.wasm --dry-run --machine t/2").await?;
+    assert_eq!(tried["data_losses"], json!([{ "table": "t", "column": "", "count": 3 }]));
+
+    write_project("always")?;
+    refused(&run(deploy).await?, &["the key checks must be"])?;
+    write_project("warn")?;
+    let warned = run(&format!("{deploy} --dry-run")).await?;
+    ensure!(warned.code == 0 && warned.stdout.contains("warning: loses 6 rows of t"), "{warned:?}");
+
+    write_project("strict")?;
+    desk.run("module activate FOLDER/a.wasm --allow-data-loss t --machine t/1").await?;
+    desk.run(&format!("{deploy} --allow-data-loss t")).await?;
+    refused(&run("sql SELECT*FROM(t) --machine t/2").await?, &["no such table"])?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_whose_downgrade_fails_names_the_way_out() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nmachines.a.module = 'a.wasm'")?;
+    let second = Probe { version: "2", schema: 2, init: "CREATE TABLE u(k)", downgrade: Some("DROP TABLE v"), ..PROBE };
+    for probe in [PROBE, second] {
+        fs::write(desk.0.file("a.wasm"), probe.build()?)?;
+        desk.deploy("--allow-edited-migrations").await?;
+    }
+    for command in ["deploy FOLDER --rollback", "module rollback --machine a"] {
+        refused(&desk.0.run(1, ADMIN, command).await?, &["no such table", "--discard-since-activation"])?;
+    }
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rehearsal_fails_for_other_rows_only_if_it_is_strict_and_they_are_not_accepted() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    let addition = b"SET balance = balance + ?1";
+    let start = TELLER.windows(addition.len()).position(|window| window == addition).context("no such statement")?;
+    let mut subtracting = TELLER.to_vec();
+    subtracting[start..start + addition.len()].copy_from_slice(b"SET balance = balance - ?1");
+    fs::write(desk.0.file("good.wasm"), TELLER)?;
+    fs::write(desk.0.file("bad.wasm"), subtracting)?;
+    desk.run("module activate FOLDER/good.wasm").await?;
+    desk.run(r#"call Deposit {"amount":5}"#).await?;
+
+    let expect = async |arguments: &str, code: i32, words: &[&str]| {
+        let ran = desk.0.run(1, ADMIN, &format!("module rehearse FOLDER/{arguments}")).await?;
+        ensure!(ran.code == code && words.iter().all(|word| ran.stdout.contains(word)), "{arguments}: {ran:?}");
+        Ok(())
+    };
+    expect("good.wasm --strict", 0, &["passed: replies, rows"]).await?;
+    expect("bad.wasm", 0, &["balance = 5", "balance = -5", "warning: the modules differ in table:totals"]).await?;
+    expect("bad.wasm --strict", 1, &["failed", "--accept table:totals"]).await?;
+    expect("bad.wasm --accept events", 1, &["failed"]).await?;
+    expect("bad.wasm --accept table:totals", 0, &["all differences are accepted"]).await?;
+    fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nchecks = 'strict'")?;
+    expect("bad.wasm --json", 1, &["effect_differences", "balance = -5"]).await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_follows_a_branch_with_fewer_migrations_and_empties_the_machines_that_refer_to_the_data() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
+    let project = folder.path().join("desk");
+    fs::create_dir(&project)?;
+    fs::write(project.join("a.wasm"), migrating(2, "CREATE TABLE u(k)")?)?;
+    fs::write(project.join("other.wasm"), PROBE.build()?)?;
+    let file = "name = 'desk'
+        machines.a.module = 'a.wasm'
+        machines.caller = { module = 'other.wasm', calls = ['a'] }
+        machines.unrelated.module = 'other.wasm'";
+    fs::write(project.join("telegraft.toml"), file)?;
+    let mut dev = Dev::start_with(&ports, &["--start-over", "--project"], &project, folder.path(), PATIENCE).await?;
+    dev.event("deployed", PATIENCE).await?;
+
+    fs::write(project.join("a.wasm"), FILLED.build()?)?;
+    let failed = dev.event("failed", PATIENCE).await?.to_string();
+    ensure!(failed.contains("the data has had 2 migrations"), "{failed}");
+    assert_eq!(dev.event("started_over", PATIENCE).await?["machines"], json!(["a", "caller"]));
+    dev.event("deployed", PATIENCE).await?;
+    dev.ask(1, &["sql", "SELECT v FROM t", "--machine", "a"]).await?.json()?;
+    ensure!(dev.stop().await?.success());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watched_module_follows_a_branch_with_fewer_migrations() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let ports = DevPorts::reserve()?;
+    let module = folder.path().join("a.wasm");
+    fs::write(&module, migrating(2, "CREATE TABLE u(k)")?)?;
+    let arguments = ["--start-over", "--watch", "--module"];
+    let mut dev = Dev::start_with(&ports, &arguments, &module, folder.path(), PATIENCE).await?;
+    fs::write(&module, FILLED.build()?)?;
+    dev.events_until(|event| event["event"] == "swapped").await?;
+    dev.ask(1, &["sql", "SELECT v FROM t"]).await?.json()?;
+    ensure!(dev.stop().await?.success());
+    Ok(())
+}
