@@ -10,7 +10,7 @@ use std::{
 use crate::{
     BuildError, MANIFEST_FILE, Manifest,
     generated::GeneratedFolder,
-    javascript::{self, process::BuildProcess},
+    javascript::{self, managers::LOCK_FILES, process::BuildProcess},
     service, update,
 };
 
@@ -107,8 +107,7 @@ fn inputs_fingerprint(project: &Path, manifest: &Manifest) -> String {
         folder.join(LOCK),
         folder.join(".telegraft").join(service::derived_file(manifest)),
     ];
-    let packages =
-        folder.ancestors().flat_map(|above| ["package-lock.json", "pnpm-lock.yaml"].map(|name| above.join(name)));
+    let packages = folder.ancestors().flat_map(|above| LOCK_FILES.map(|name| above.join(name)));
     format!(
         "{} {} {}",
         env!("CARGO_PKG_VERSION"),

@@ -1,6 +1,9 @@
 //! The files that `build.rs` embeds, and the reading and writing of a project's files.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
 
 use crate::BuildError;
 
@@ -16,6 +19,14 @@ include!(concat!(env!("OUT_DIR"), "/files.rs"));
 /// The text of a file. Empty if it cannot be read.
 pub(crate) fn read_text_or_empty(file: &Path) -> String {
     telegraft_ports::input::text(file).unwrap_or_default()
+}
+
+/// A folder, which need not exist, and those above it, without links.
+pub(crate) fn canonical_ancestors(folder: &Path) -> Vec<PathBuf> {
+    let folder = std::path::absolute(Path::new(".").join(folder)).unwrap_or_default();
+    let real = |above: &Path| Some(above.canonicalize().ok()?.join(folder.strip_prefix(above).ok()?));
+    let real: PathBuf = folder.ancestors().find_map(real).unwrap_or_default().components().collect();
+    real.ancestors().map(Path::to_owned).collect()
 }
 
 /// Writes a file. Creates its folder if necessary.

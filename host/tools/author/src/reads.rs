@@ -14,7 +14,7 @@ use telegraft_ports::Digest;
 use crate::{
     Language, MANIFEST_FILE, Manifest,
     files::read_text_or_empty,
-    javascript::{find_installed, main_source},
+    javascript::{find_installed, main_source, managers::LOCK_FILES},
     library::{COPY_FOLDER, has_copied_library},
     python,
     sources::{GENERATED, Sources},
@@ -23,7 +23,7 @@ use crate::{
 /// The files that tools look for in the folder of a source, and in those above it.
 const CARGO_SETTINGS: [&str; 6] =
     ["Cargo.toml", "Cargo.lock", ".cargo/config.toml", ".cargo/config", "rust-toolchain.toml", "rust-toolchain"];
-const NODE_SETTINGS: [&str; 4] = ["package.json", "package-lock.json", "pnpm-lock.yaml", "pnpm-workspace.yaml"];
+const NODE_SETTINGS: [&str; 2] = ["package.json", "pnpm-workspace.yaml"];
 const TYPESCRIPT_SETTINGS: [&str; 2] = ["tsconfig.json", "jsconfig.json"];
 
 /// The files and folders that the last build of a module has read, wherever they are. If they are unknown, its whole
@@ -190,7 +190,8 @@ pub fn with_node_settings(project: &Path, sources: &[PathBuf]) -> Vec<PathBuf> {
         }
     }
     let settings_files: Vec<PathBuf> = settings_files.into_iter().collect();
-    [files_in_ancestors(&sources, &NODE_SETTINGS), existing_sources(&project, &settings_files), sources].concat()
+    let package_files = files_in_ancestors(&sources, &[&NODE_SETTINGS[..], &LOCK_FILES].concat());
+    [package_files, existing_sources(&project, &settings_files), sources].concat()
 }
 
 #[cfg(test)]

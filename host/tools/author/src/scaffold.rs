@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 use crate::{
     BuildError, Language, check_name,
     files::{APPLICATION, File, JAVASCRIPT, NODE, PYTHON, RUST, SHARED, TEAMS, TYPESCRIPT, write},
-    javascript::packages,
+    javascript::{managers::PackageManager, packages},
     library,
 };
 
@@ -113,7 +113,7 @@ fn merge_json(own: &[u8], more: &[u8]) -> serde_json::Result<Vec<u8>> {
 fn create(name: &str, language: Language, mut files: Files, folder: &Path) -> Result<NewProject, BuildError> {
     check_name(name).map_err(BuildError::Usage)?;
     require_empty(folder)?;
-    if packages::uses_pnpm(folder) {
+    if PackageManager::of(folder) != PackageManager::Npm {
         files.remove(Path::new("package-lock.json"));
     }
     for (place, bytes) in &files {

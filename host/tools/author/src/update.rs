@@ -12,7 +12,7 @@ use telegraft_ports::Digest;
 use crate::{
     BuildError, Language, Manifest, Sql,
     files::{is_bytecode, read_text_or_empty, retain_files, write},
-    javascript::{self, packages},
+    javascript::{self, managers::PackageManager, packages},
     library::{self, COPY_FOLDER, has_copied_library},
     scaffold::template_files,
 };
@@ -128,7 +128,10 @@ fn depend_on_library(
         return packages::supply_to_workspace(&root);
     }
     library::supply(project, manifest.language)?;
-    let files = template_files(&manifest.name, manifest.language)?;
+    let mut files = template_files(&manifest.name, manifest.language)?;
+    if PackageManager::of(project) != PackageManager::Npm {
+        files.remove(Path::new("package-lock.json"));
+    }
     // A lock file fits only its own `package.json`.
     for names in [&["package.json", "package-lock.json"][..], &["tsconfig.json"], &[PYTHON_TOOLS]] {
         if !names.iter().any(|name| project.join(name).exists()) {

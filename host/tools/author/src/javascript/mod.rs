@@ -7,6 +7,7 @@
 mod fallback_checker;
 mod imported_methods;
 pub(crate) mod inputs;
+pub(crate) mod managers;
 mod older;
 pub(crate) mod packages;
 pub(crate) mod process;
@@ -19,8 +20,8 @@ use self::{
     process::{BuildProcess, SERVE},
 };
 use crate::{
-    BuildError, MANIFEST_FILE, Manifest, Sql, files, generated::GeneratedFolder, has_copied_library, library, service,
-    tool,
+    BuildError, Checks, MANIFEST_FILE, Manifest, Sql, files, generated::GeneratedFolder, has_copied_library, library,
+    service, tool,
 };
 
 /// The build of the library of release 9eb2c300, which runs once.
@@ -63,7 +64,8 @@ pub(crate) fn build(
     // A project with a copied library always has its own packages. Others may share those of a folder above.
     let root = if has_copy { None } else { packages::package_root(project) };
     let installation = prepare(root.as_deref().unwrap_or(project), say)?;
-    generated.write("description.js", &description_source(manifest, has_copy, &service, &imported))?;
+    let checks = Checks::of(project)?;
+    generated.write("description.js", &description_source(manifest, checks, has_copy, &service, &imported))?;
 
     let Some(out) = out else {
         let arguments = serde_json::json!([manifest.language.as_str(), main.to_string_lossy(), ""]);
@@ -118,7 +120,13 @@ pub(crate) fn main_source(project: &Path, manifest: &Manifest) -> Result<PathBuf
 }
 
 /// Generates the source file with the module's name, version and service, and the writes of imported services.
-fn description_source(manifest: &Manifest, has_copy: bool, service: &[u8], imported: &[[String; 3]]) -> String {
+fn description_source(
+    manifest: &Manifest,
+    checks: Checks,
+    has_copy: bool,
+    service: &[u8],
+    imported: &[[String; 3]],
+) -> String {
     let name = manifest.name.as_str();
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     let sql = if manifest.sql == Sql::Checked { "checked" } else { "warn" };
@@ -128,7 +136,11 @@ fn description_source(manifest: &Manifest, has_copy: bool, service: &[u8], impor
         String::new()
     } else {
         let derived = service::is_derived(manifest);
-        format!("export const sql = \"{sql}\";\nexport const program = {program};\nexport const derived = {derived};\n")
+        let is_strict = checks == Checks::Strict;
+        format!(
+            "export const sql = \"{sql}\";\nexport const program = {program};\nexport const derived = {derived};\n\
+             export const isStrict = {is_strict};\n"
+        )
     };
     // A JSON text is a JavaScript expression.
     let name = serde_json::Value::from(name);

@@ -1,5 +1,5 @@
-//! The packages of a project: where they are, and when npm or pnpm must install them. Several modules can share one
-//! `package.json`, which can be part of a workspace.
+//! The packages of a project: where they are, and when npm or pnpm must install them. With another package manager,
+//! the author installs them. Several modules can share one `package.json`, which can be part of a workspace.
 
 use std::{
     collections::BTreeSet,
@@ -12,9 +12,10 @@ use std::{
 use serde_json::Value;
 use telegraft_ports::Digest;
 
+use super::managers::{LOCK_FILES, PackageManager, package_and_workspaces};
 use crate::{
     BuildError, Language,
-    files::{EACH_LIBRARY, NODE_LIBRARY, lock_exclusively, read_text_or_empty},
+    files::{EACH_LIBRARY, NODE_LIBRARY, canonical_ancestors, lock_exclusively, read_text_or_empty, write},
     generated::GeneratedFolder,
     library::{self, FOLDER},
     tool,
@@ -40,14 +41,6 @@ const OBSOLETE_TOOLS: [&str; 3] = ["@bytecodealliance/componentize-js", "@byteco
 /// dependencies may differ, and because pnpm installs a copy of it.
 static LIBRARY_DIGESTS: LazyLock<String> =
     LazyLock::new(|| NODE_LIBRARY.iter().chain(EACH_LIBRARY).map(|file| Digest::of(file.bytes).to_string()).collect());
-
-/// A folder, which need not exist, and those above it, without links.
-fn canonical_ancestors(folder: &Path) -> Vec<PathBuf> {
-    let folder = std::path::absolute(Path::new(".").join(folder)).unwrap_or_default();
-    let real = |above: &Path| Some(above.canonicalize().ok()?.join(folder.strip_prefix(above).ok()?));
-    let real: PathBuf = folder.ancestors().find_map(real).unwrap_or_default().components().collect();
-    real.ancestors().map(Path::to_owned).collect()
-}
 
 /// A package, or another path in `node_modules`, where Node.js finds it from a folder.
 pub fn find_installed(folder: &Path, name: &str) -> Option<PathBuf> {
@@ -77,19 +70,6 @@ pub(crate) fn package_root(module: &Path) -> Option<PathBuf> {
         .filter(|root| depends_on_library(root))
 }
 
-/// Whether pnpm has installed a folder's packages, or will do so because the folder is in its workspace and has no lock
-/// file of npm.
-pub(crate) fn uses_pnpm(folder: &Path) -> bool {
-    let folders = canonical_ancestors(folder);
-    let has_npm_lock = folder.join("package-lock.json").exists();
-    folders.iter().any(|above| {
-        let member = folders[0].strip_prefix(above).unwrap_or(folder).display().to_string();
-        let importer = format!("\n  {}:", if member.is_empty() { "." } else { member.as_str() });
-        let lock = fs::read_to_string(above.join("pnpm-lock.yaml")).unwrap_or_default();
-        lock.contains(&importer) || !has_npm_lock && above.join("pnpm-workspace.yaml").exists()
-    })
-}
-
 /// The file that defines the nearest workspace around a folder.
 fn workspace_of(folder: &Path) -> Option<PathBuf> {
     canonical_ancestors(folder).into_iter().find_map(|above| {
@@ -101,8 +81,9 @@ fn workspace_of(folder: &Path) -> Option<PathBuf> {
 
 /// The text of the lock files in a folder.
 fn locks_in(folder: &Path) -> String {
-    ["package-lock.json", "pnpm-lock.yaml"]
-        .map(|name| fs::read_to_string(folder.join(name)).unwrap_or_default())
+    // One lock file of Bun is binary.
+    LOCK_FILES
+        .map(|name| String::from_utf8_lossy(&fs::read(folder.join(name)).unwrap_or_default()).into_owned())
         .concat()
 }
 
@@ -115,6 +96,8 @@ pub(crate) fn supply_to_workspace(root: &Path) -> Result<(), BuildError> {
         let locks = locks_in(above);
         // A lock file names each member that uses the library, as `MEMBER/.telegraft/library`.
         let members = locks.match_indices(FOLDER).filter_map(|(at, _)| locks[..at].rsplit(['"', ':', '\n']).next());
+        // That of Yarn 2 and later names all members, as `"NAME@workspace:MEMBER"`.
+        let members = members.chain(locks.split("@workspace:").skip(1).filter_map(|rest| rest.split('"').next()));
         let is_inside = |member: &&Path| member.components().all(|part| matches!(part, Component::Normal(_)));
         projects.extend(members.map(Path::new).filter(is_inside).map(|member| above.join(member)));
     }
@@ -125,7 +108,7 @@ pub(crate) fn supply_to_workspace(root: &Path) -> Result<(), BuildError> {
 ///
 /// # Errors
 ///
-/// Fails if Node.js is missing, or if npm or pnpm fails.
+/// Fails if Node.js is missing, if npm or pnpm fails, or if another package manager has yet to install the packages.
 pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildError> {
     let generated = GeneratedFolder::open(root)?;
     let file = root.join("package.json");
@@ -147,23 +130,51 @@ pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildEr
         return Ok(before);
     }
     require_node()?;
+    let manager = PackageManager::of(root);
+    if let Some(advice) = manager.install_advice() {
+        require_installed(root, &parsed, manager, advice)?;
+        return generated.record_inputs("node", &[&before]).map(|()| before);
+    }
     say(if find_installed(root, ".bin").is_some() {
         "Bringing node_modules up to date"
     } else {
         "Downloading packages into node_modules (once; about 140 MB)"
     });
     let only_lock = false;
-    install(root, only_lock, say)?;
+    install(root, manager, only_lock, say)?;
     // The lock file of a workspace may be new.
     supply_to_workspace(root)?;
     let after = fingerprint();
     generated.record_inputs("node", &[&after]).map(|()| after)
 }
 
-/// Installs what is missing, also with `NODE_ENV=production`, and adds to the lock file what that lacks. With
-/// `only_lock`, updates only the lock file, and installs nothing.
-fn install(root: &Path, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
-    if uses_pnpm(root) {
+/// Checks that the author has installed a folder's packages with `manager`, including the present library.
+fn require_installed(root: &Path, package: &Value, manager: PackageManager, advice: &str) -> Result<(), BuildError> {
+    let sections = ["dependencies", "devDependencies"].map(|section| package[section].as_object());
+    let mut names = sections.into_iter().flatten().flat_map(|section| section.keys());
+    let problem = if let Some(missing) = names.find(|name| find_installed(root, name).is_none()) {
+        format!("the package {missing:?} is not in node_modules")
+    } else if depends_on_library(root) && !is_library_current(root) {
+        format!("node_modules has another version of {LIBRARY} than this program")
+    } else {
+        return Ok(());
+    };
+    let why =
+        format!("{problem}. {} manages these packages, so the build does not install them: {advice}", manager.name());
+    Err(BuildError::invalid(root.join("package.json"), why))
+}
+
+/// Whether the installed library, which may be a copy, has the sources that this program supplies.
+fn is_library_current(root: &Path) -> bool {
+    let Some(installed) = find_installed(root, LIBRARY) else { return false };
+    let mut files = NODE_LIBRARY.iter().chain(EACH_LIBRARY);
+    files.all(|file| fs::read(installed.join(file.place)).is_ok_and(|bytes| bytes == file.bytes))
+}
+
+/// Has npm or pnpm install what is missing, also with `NODE_ENV=production`, and add to the lock file what that lacks.
+/// With `only_lock`, updates only the lock file, and installs nothing.
+fn install(root: &Path, manager: PackageManager, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+    if manager == PackageManager::Pnpm {
         let mut pnpm = Command::new("pnpm");
         pnpm.current_dir(root).args(["install", "--prod=false", "--no-frozen-lockfile"]);
         // pnpm would ask before it replaces `node_modules`, but it has no terminal here.
@@ -175,7 +186,16 @@ fn install(root: &Path, only_lock: bool, say: &mut dyn FnMut(&str)) -> Result<()
     // npm would never refresh a copy of the library.
     npm.args(depends_on_library(root).then_some("--install-links=false"))
         .args(only_lock.then_some("--package-lock-only"));
-    tool::run(&mut npm, GET_PACKAGES, GET_NODE, say)
+    // npm rewrites a `yarn.lock` beside its own lock file, even with `--no-save`.
+    let yarn_files = package_and_workspaces(root).into_iter().map(|owner| owner.join("yarn.lock"));
+    let yarn_locks: Vec<_> = yarn_files.filter_map(|file| Some((fs::read(&file).ok()?, file))).collect();
+    let outcome = tool::run(&mut npm, GET_PACKAGES, GET_NODE, say);
+    for (bytes, file) in yarn_locks {
+        if !fs::read(&file).is_ok_and(|present| present == bytes) {
+            write(&file, &bytes)?;
+        }
+    }
+    outcome
 }
 
 /// Checks that Node.js is installed and new enough. An old version would fail later, with a syntax error.
@@ -197,24 +217,35 @@ fn require_node() -> Result<(), BuildError> {
     Ok(())
 }
 
-/// Adds the library to `package.json` and its lock file. npm makes the changes, so the rest of the file stays as it is.
+/// Adds the library to `package.json`, and to a lock file of npm or pnpm. npm makes the changes, so the rest of the file
+/// stays as it is.
 pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     let file = project.join("package.json");
     let before = fs::read(&file).map_err(BuildError::at(&file))?;
     let (set, deleted) =
         package_json_edits(&serde_json::from_slice(&before).map_err(|error| BuildError::invalid(&file, error))?);
-    say("Adding @telegraft/module to package.json and its lock file");
+    say("Adding @telegraft/module to package.json");
     let mut edits = [("delete", deleted), ("set", set)].into_iter().filter(|(_, keys)| !keys.is_empty());
     let edited = edits.try_for_each(|(verb, keys)| {
         tool::run(Command::new("npm").current_dir(project).args(["pkg", verb]).args(keys), "npm", GET_NODE, say)
     });
-    let only_lock = true;
-    let added = edited.and_then(|()| supply_to_workspace(project)).and_then(|()| install(project, only_lock, say));
+    let added = edited.and_then(|()| supply_to_workspace(project)).and_then(|()| update_lock_file(project, say));
     if added.is_err() {
         // Otherwise the file would not fit its lock file, and the next update would find nothing to do.
         fs::write(&file, before).map_err(BuildError::at(&file))?;
     }
     added
+}
+
+/// Brings the lock file up to date, or tells the author to do that if it belongs to another manager than npm or pnpm.
+fn update_lock_file(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
+    let manager = PackageManager::of(project);
+    if let Some(advice) = manager.install_advice() {
+        say(&format!("{} manages these packages: {advice}", manager.name()));
+        return Ok(());
+    }
+    let only_lock = true;
+    install(project, manager, only_lock, say)
 }
 
 /// The edits that make a `package.json` use the supplied library: the arguments of `npm pkg set`, and of
@@ -240,7 +271,64 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::files::write;
+    use crate::{new, update};
+
+    const BERRY_LOCK: &str = "# Yarn\n\n__metadata:\n  version: 8\n\n\"root@workspace:.\":\n  linkType: soft\n";
+
+    fn refusal_of(root: &Path) -> String {
+        telegraft_ports::chain(&prepare(root, &mut |_| {}).unwrap_err())
+    }
+
+    #[test]
+    fn a_build_uses_the_packages_of_another_manager_and_never_installs_them() {
+        for (lock_name, lock, command) in [
+            ("yarn.lock", BERRY_LOCK, "`yarn install`"),
+            ("yarn.lock", "# yarn lockfile v1\n", "`yarn install --force`"),
+            ("bun.lock", "{}", "`bun install --force`"),
+            ("deno.lock", "{}", "`deno install`"),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            let workspace = folder.path();
+            write(&workspace.join("package.json"), br#"{"workspaces": ["apps/*"]}"#).unwrap();
+            write(&workspace.join(lock_name), lock.as_bytes()).unwrap();
+            let module = new("polls", Language::Javascript, &workspace.join("apps/polls")).unwrap().folder;
+            let refusal = refusal_of(&module);
+            assert!(refusal.contains("is not in node_modules") && refusal.contains(command), "{refusal}");
+
+            let installed = workspace.join("node_modules");
+            for package in ["@bufbuild/protobuf", "@types/node", "oxlint", "typescript", LIBRARY] {
+                fs::create_dir_all(installed.join(package)).unwrap();
+            }
+            assert!(refusal_of(&module).contains("another version of @telegraft/module"));
+            for file in NODE_LIBRARY.iter().chain(EACH_LIBRARY) {
+                write(&installed.join(LIBRARY).join(file.place), file.bytes).unwrap();
+            }
+            prepare(&module, &mut |_| {}).unwrap();
+
+            // An update gives a module the package files that it lacks.
+            fs::remove_file(module.join("package.json")).unwrap();
+            update(&module, &mut |_| {}).unwrap();
+            assert_eq!(fs::read_to_string(workspace.join(lock_name)).unwrap(), lock);
+            assert!(!workspace.join("package-lock.json").exists() && !module.join("package-lock.json").exists());
+        }
+    }
+
+    #[test]
+    fn npm_leaves_a_lock_file_of_yarn_beside_its_own_unchanged() {
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
+        for (name, text) in [
+            ("package.json", r#"{"dependencies": {"rules": "file:rules"}}"#),
+            ("package-lock.json", r#"{"lockfileVersion": 3, "packages": {}}"#),
+            ("rules/package.json", r#"{"name": "rules", "version": "1.0.0"}"#),
+            ("yarn.lock", BERRY_LOCK),
+        ] {
+            write(&root.join(name), text.as_bytes()).unwrap();
+        }
+        prepare(root, &mut |_| {}).unwrap();
+        assert!(find_installed(root, "rules").is_some());
+        assert_eq!(fs::read_to_string(root.join("yarn.lock")).unwrap(), BERRY_LOCK);
+    }
 
     #[test]
     fn the_packages_and_scripts_of_the_author_stay() {
@@ -259,6 +347,8 @@ mod tests {
         for (name, lock) in [
             ("package-lock.json", r#""apps/b/.telegraft/library": {}, "../c/.telegraft/library": {}"#),
             ("pnpm-lock.yaml", "importers:\n  apps/a:\n  apps/b:\n    version: file:apps/b/.telegraft/library\n"),
+            ("yarn.lock", r#""a@workspace:apps/a": "b@workspace:apps/b": "c@workspace:../c":"#),
+            ("bun.lock", r#"["@telegraft/module@file:apps/b/.telegraft/library", {}]"#),
         ] {
             let folder = tempfile::tempdir().unwrap();
             let at = |place: &str| folder.path().canonicalize().unwrap().join("workspace").join(place);
@@ -271,8 +361,8 @@ mod tests {
             supply_to_workspace(&package_root(&at("apps/a/modules/one")).unwrap()).unwrap();
             assert_eq!(projects.map(|project| project.join(FOLDER).exists()), [true, true, false]);
             assert_eq!(find_installed(&at("apps/a"), ".bin/tsc"), Some(at("node_modules/.bin/tsc")));
-            assert_eq!(uses_pnpm(&at("apps/a")), name == "pnpm-lock.yaml");
-            assert!(!uses_pnpm(&at("no-member")));
+            assert_eq!(PackageManager::of(&at("apps/a")) == PackageManager::Pnpm, name == "pnpm-lock.yaml");
+            assert_eq!(PackageManager::of(&at("no-member")), PackageManager::Npm);
             let workspace = at(if name == "pnpm-lock.yaml" { "pnpm-workspace.yaml" } else { "package.json" });
             write(&workspace, br#"{"workspaces": []}"#).unwrap();
             assert_eq!(workspace_of(&at("apps/a")), Some(workspace));
