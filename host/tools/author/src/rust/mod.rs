@@ -6,8 +6,10 @@ mod data;
 mod finish;
 mod linked;
 mod outside;
+mod own_sources;
 mod source_map;
 mod stand_ins;
+mod statics;
 mod unavailable;
 
 use std::{
@@ -48,7 +50,9 @@ pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)
     let project = project.canonicalize().map_err(BuildError::at(project))?;
     let core = compile_core_module(&project, say)?;
     let bytes = fs::read(&core).map_err(BuildError::at(&core))?;
-    unavailable::warn(&project, &core.with_extension("d"), say);
+    let sources = own_sources::read(&project, &core.with_extension("d"));
+    unavailable::warn(&sources, say);
+    statics::check(&project, &sources, say)?;
     let finished = finish::finish(&bytes).map_err(|why| BuildError::component(&core, why))?;
     fs::write(out, component::encode(&finished, &core)?).map_err(BuildError::at(out))
 }

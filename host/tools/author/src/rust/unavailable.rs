@@ -4,7 +4,7 @@
 //! and may leave nothing of the call in the module. So this reads the sources, and knows functions only by the last two
 //! parts of their paths.
 
-use std::{fs, path::Path};
+use super::own_sources::{SourceFile, module_tokens};
 
 /// The modules and types, their functions (all if there are none), and what to use instead.
 const UNAVAILABLE: [(&[&str], &[&str], &str); 7] = [
@@ -19,103 +19,32 @@ const UNAVAILABLE: [(&[&str], &[&str], &str); 7] = [
 
 const FILES: &str = "keep data in tables, or use include_bytes!";
 
-/// Warns of the uses in those of the project's own files that cargo's file `dependencies` lists for the module.
-pub(super) fn warn(project: &Path, dependencies: &Path, say: &mut dyn FnMut(&str)) {
-    // The file is a rule for make, which escapes the blanks in paths.
-    let rule = fs::read_to_string(dependencies).unwrap_or_default().replace("\\ ", "\0");
-    for file in rule.split_whitespace().skip(1).map(|file| project.join(file.replace('\0', " "))) {
-        let Ok(own) = file.strip_prefix(project) else { continue };
-        let is_other =
-            ["telegraft", ".telegraft", "target"].iter().any(|it| own.starts_with(it)) || own.ends_with("build.rs");
-        if is_other || own.extension().is_none_or(|extension| extension != "rs") {
-            continue;
-        }
-        for (line, function, instead) in unavailable_uses(&fs::read_to_string(&file).unwrap_or_default()) {
-            say(&format!("warning: `{function}` ({}:{line}) is not available in a module: {instead}", own.display()));
+/// Warns of the uses in these files.
+pub(super) fn warn(files: &[SourceFile], say: &mut dyn FnMut(&str)) {
+    for SourceFile { path, text } in files {
+        for (line, function, instead) in unavailable_uses(text) {
+            say(&format!("warning: `{function}` ({}:{line}) is not available in a module: {instead}", path.display()));
         }
     }
 }
 
-/// The line, the function and the advice for each use in a file, except in items that are only for tests or for other
-/// targets.
+/// The line, the function and the advice for each use in a file.
 fn unavailable_uses(source: &str) -> Vec<(usize, String, &'static str)> {
-    let (lines, tokens): (Vec<usize>, Vec<&str>) = tokens(source).into_iter().unzip();
+    let (lines, tokens): (Vec<usize>, Vec<&str>) = module_tokens(source).into_iter().unzip();
     let mut found = Vec::new();
-    let mut at = 0;
-    while let Some(rest) = tokens.get(at..).filter(|rest| !rest.is_empty()) {
-        match rest {
-            ["#", "[", "test", ..]
-            | ["#", "[", "cfg", "(", "test" | "unix" | "windows", ..]
-            | ["#", "[", "cfg", "(", "not", "(", "target_family" | "target_arch", ..] => at += item_length(rest) - 1,
-            [owner, ":", ":", function, next, ..] if *next == "(" || function.starts_with(char::is_uppercase) => {
-                // Of `fs`, the types have their own row.
-                let is_type_of_fs = *owner == "fs" && *next != "(";
-                let row = UNAVAILABLE.iter().find(|(owners, functions, _)| {
-                    owners.contains(owner) && (functions.is_empty() || functions.contains(function)) && !is_type_of_fs
-                });
-                found.extend(row.map(|(.., instead)| (lines[at], format!("{owner}::{function}"), *instead)));
-            }
-            _ => {}
+    for (at, line) in lines.into_iter().enumerate() {
+        if let [owner, ":", ":", function, next, ..] = &tokens[at..]
+            && (*next == "(" || function.starts_with(char::is_uppercase))
+        {
+            // Of `fs`, the types have their own row.
+            let is_type_of_fs = *owner == "fs" && *next != "(";
+            let row = UNAVAILABLE.iter().find(|(owners, functions, _)| {
+                owners.contains(owner) && (functions.is_empty() || functions.contains(function)) && !is_type_of_fs
+            });
+            found.extend(row.map(|(.., instead)| (line, format!("{owner}::{function}"), *instead)));
         }
-        at += 1;
     }
     found
-}
-
-/// The number of tokens up to the end of the first item or statement.
-fn item_length(tokens: &[&str]) -> usize {
-    let mut depth = 0;
-    let is_last = |token: &&str| {
-        depth += i32::from(["(", "[", "{"].contains(token)) - i32::from([")", "]", "}"].contains(token));
-        depth <= 0 && [";", "}"].contains(token)
-    };
-    tokens.iter().position(is_last).map_or(tokens.len(), |last| last + 1)
-}
-
-/// The words and the other characters of a file, with their lines, without comments and literals.
-fn tokens(source: &str) -> Vec<(usize, &str)> {
-    let mut tokens = Vec::new();
-    let mut rest = source;
-    let mut line = 1;
-    while let Some(first) = rest.chars().next() {
-        let word = rest.find(|it: char| !it.is_alphanumeric() && it != '_').unwrap_or(rest.len());
-        let skipped = comment_or_literal_length(rest, word);
-        let (token, after) = rest.split_at(skipped.unwrap_or(word.max(first.len_utf8())));
-        if skipped.is_none() && !first.is_whitespace() {
-            tokens.push((line, token));
-        }
-        rest = after;
-        line += token.matches('\n').count();
-    }
-    tokens
-}
-
-/// The length of the comment or the literal with which `text` begins; `None` if it begins with neither. `word` is the
-/// length of its leading word, which may be the prefix of a raw string.
-fn comment_or_literal_length(text: &str, word: usize) -> Option<usize> {
-    let through = |from: usize, end: &str| text[from..].find(end).map_or(text.len(), |at| from + at + end.len());
-    let (start, rest) = text.split_at(word);
-    let hashes = &rest[..rest.len() - rest.trim_start_matches('#').len()];
-    if ["r", "br", "cr"].contains(&start) && rest[hashes.len()..].starts_with('"') {
-        return Some(through(word + hashes.len() + 1, &format!("\"{hashes}")));
-    }
-    match text.as_bytes() {
-        [b'/', b'/', ..] => Some(through(2, "\n")),
-        [b'/', b'*', ..] => Some(through(2, "*/")),
-        [b'\'', b'\\', b'\'', ..] => Some(through(3, "'")),
-        [b'\'', _, b'\'', ..] => Some(3),
-        [b'\'', b'\\', ..] => Some(through(2, "'")),
-        [b'"', bytes @ ..] => {
-            let mut is_escaped = false;
-            let is_last = |byte: &u8| {
-                let ends = *byte == b'"' && !is_escaped;
-                is_escaped = *byte == b'\\' && !is_escaped;
-                ends
-            };
-            Some(bytes.iter().position(is_last).map_or(text.len(), |last| last + 2))
-        }
-        _ => None,
-    }
 }
 
 #[cfg(test)]
