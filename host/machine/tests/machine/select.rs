@@ -42,6 +42,39 @@ fn a_statement_returns_the_values_with_their_types() {
 }
 
 #[test]
+fn people_see_the_plan_of_a_read_or_a_write_without_running_it() {
+    let mut rig = Rig::probe();
+    rig.one(call("exec", "INSERT INTO t VALUES (1, 'a')")).unwrap();
+    let deletion = "DELETE FROM t WHERE length(v) = 1";
+    for (sql, step) in [
+        ("SELECT * FROM t WHERE length(v) = ?", "SCAN t"),
+        ("UPDATE t SET v = ?1 WHERE k = ?2;", "SEARCH t USING"),
+        ("SELECT id FROM _telegraft_files", "CONSTANT ROW"),
+        (deletion, "SCAN t"),
+    ] {
+        let plan = rig.select(&format!("/* why? */ explain Query plan {sql}")).unwrap().rows;
+        assert_eq!(plan.columns, ["id", "parent", "notused", "detail"]);
+        assert!(format!("{:?}", plan.values).contains(step), "{sql}: {plan:?}");
+    }
+    for sql in [
+        &format!(" {deletion}"),
+        "EXPLAIN SELECT 1",
+        "EXPLAIN QUERY PLAN",
+        "EXPLAIN QUERY PLAN PRAGMA query_only = 0",
+        "EXPLAIN QUERY PLAN DROP TABLE t",
+        "EXPLAIN QUERY PLAN SELECT * FROM _telegraft_meta",
+        "EXPLAIN QUERY PLAN SELECT * FROM pragma_table_list",
+        "EXPLAIN QUERY PLAN SELECT changes()",
+    ] {
+        let refused = rig.select(sql);
+        assert!(matches!(refused, Err(SelectError::Denied(_))), "{sql}: {refused:?}");
+    }
+    let two_statements = rig.select("EXPLAIN QUERY PLAN SELECT 1; DELETE FROM t");
+    assert!(matches!(two_statements, Err(SelectError::Invalid(_))), "{two_statements:?}");
+    assert_eq!(rig.number("SELECT count(*) FROM t"), 1);
+}
+
+#[test]
 fn what_a_read_of_a_module_may_not_do_is_denied() {
     let rig = Rig::probe();
     for sql in [

@@ -1,4 +1,4 @@
-//! What the tools of authors ask about statements and databases. No host uses this.
+//! What the tools of authors ask about statements and databases. No call of a module on a host gets here.
 
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use telegraft_guest_text::{Rewritten, rewrite};
@@ -56,7 +56,7 @@ impl Database {
     /// Does the work of `inspect`, which serves the tools of modules' authors: prepares `sql`, binds `params`, and
     /// collects the rows within `limits`. The caller has lifted the rules for guests. SQLite's errors are still
     /// reported as a guest's mistakes, since the statement is the author's.
-    fn rows_as_host(&self, sql: &str, params: &[Value], limits: SqlLimits) -> Result<Rows, SqlEnd> {
+    pub(super) fn rows_as_host(&self, sql: &str, params: &[Value], limits: SqlLimits) -> Result<Rows, SqlEnd> {
         let invalid = |error: rusqlite::Error| {
             SqlEnd::Guest(
                 self.policy

@@ -31,7 +31,7 @@
 //! Guards clean up after a statement: they discard its compiled form unless it may be cached, and restore the host's
 //! limit on the length of values. After a call that dropped a table without foreign keys, `violations` checks all keys.
 //! `change` compiles a statement that must change rows, without running it, and `uses` notes what a live read depends
-//! on. With `sharing`, live reads skip the statements that others have run.
+//! on. With `sharing`, live reads skip the statements that others have run. `plan` shows people a query plan.
 
 mod bind;
 mod change;
@@ -42,6 +42,7 @@ mod definition;
 mod file_list;
 mod generated_columns;
 mod inspect;
+mod plan;
 mod prepare;
 mod references;
 mod result;
@@ -130,8 +131,11 @@ impl Database {
     }
 
     /// Like [`Database::query`], but if the result exceeds a limit, returns the rows before that. Also returns whether
-    /// it has all rows. Only for reads, whose statements may end early.
+    /// it has all rows. Only for people's reads, whose statements may end early, and may be EXPLAIN QUERY PLAN.
     pub fn first_rows(&mut self, sql: &str) -> Result<(Rows, bool), SqlEnd> {
+        if let Some(statement) = plan::explained_statement(sql)? {
+            return Ok((self.query_plan(statement)?, true));
+        }
         let mut collected = RowCollector::new(StatementContext::borrow_from(self)?.call.limits);
         match self.run(sql, &[], &mut collected) {
             Ok(_) => Ok((collected.rows, true)),

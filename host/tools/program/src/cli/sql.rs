@@ -41,7 +41,7 @@ const MOMENTS_NOTE: &str = "the machines were read at different moments";
 /// `telegraft sql`
 #[derive(Args, Debug)]
 pub struct SqlArgs {
-    /// One statement; -, or none: standard input
+    /// One statement, also with EXPLAIN QUERY PLAN in front; -, or none: standard input
     #[arg(value_name = "SELECT …", conflicts_with = "schema")]
     statement: Option<String>,
     /// List the tables and views with their columns
@@ -95,6 +95,8 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
         output.json(&as_json(&selected))?;
     } else if args.csv {
         print_csv(&selected, args.exact);
+    } else if let Some(plan) = as_query_plan(&selected) {
+        output.line(&plan);
     } else {
         print(&selected, &format!("at index {}", format_count(selected.index)), output);
     }
@@ -180,6 +182,22 @@ fn print(selected: &SelectedRows, source: &str, output: Output) {
     };
     let cut = if is_cut { "; long values are cut (…): --json and --csv print them whole" } else { "" };
     stderr_line(format_args!("{} {source}{cut}", counted(rows(selected).count() as u64, "row")));
+}
+
+/// The result of EXPLAIN QUERY PLAN, with each step indented below its parent; `None` for any other result.
+fn as_query_plan(selected: &SelectedRows) -> Option<String> {
+    if selected.columns != ["id", "parent", "notused", "detail"] {
+        return None;
+    }
+    let mut open_steps = Vec::new();
+    let mut lines = vec!["QUERY PLAN".to_owned()];
+    for row in rows(selected) {
+        let [id, parent, _, SqlValue { value: Some(Sql::Text(detail)) }] = row else { return None };
+        open_steps.truncate(open_steps.iter().position(|step| *step == parent).map_or(0, |depth| depth + 1));
+        open_steps.push(id);
+        lines.push(format!("{}{}", "  ".repeat(open_steps.len()), printable(detail)));
+    }
+    Some(lines.join("\n"))
 }
 
 /// The selected rows as a table for people, under the headings `names`. Long headings and texts are cut.
@@ -372,6 +390,17 @@ mod tests {
         ] {
             assert_eq!(unambiguous_text(given), expected);
         }
+    }
+
+    #[test]
+    fn a_query_plan_shows_each_step_below_its_parent() {
+        let step = |id: i64, parent: i64, detail: &str| {
+            [Sql::Integer(id), Sql::Integer(parent), Sql::Integer(0), Sql::Text(detail.to_owned())].map(Some)
+        };
+        let steps = [step(2, 0, "LIST SUBQUERY 1"), step(5, 2, "SCAN a"), step(9, 0, "SCAN \u{1b}")].concat();
+        let plan = as_query_plan(&selected(&["id", "parent", "notused", "detail"], steps.clone()));
+        assert_eq!(plan.unwrap(), "QUERY PLAN\n  LIST SUBQUERY 1\n    SCAN a\n  \"SCAN \\u{1b}\"");
+        assert_eq!(as_query_plan(&selected(&["a", "b", "c", "d"], steps)), None);
     }
 
     #[test]
