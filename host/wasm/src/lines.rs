@@ -186,7 +186,12 @@ pub fn log_overflow(cause: &Cause) {
 /// guest's memory, and the engine reports an overflow of that stack as an access out of bounds.
 fn likely_reason(cause: &Cause) -> &'static str {
     match cause {
-        Cause::Trapped { trap: Trap::MemoryOutOfBounds, .. } => " (in safe Rust: its stack is exhausted)",
+        Cause::Trapped { trap: Trap::MemoryOutOfBounds, .. } => {
+            " (in safe Rust: its stack is exhausted, which has 16 KiB, or 128 KiB with other crates)"
+        }
+        Cause::LimitReached { limit: Limit::MemoryBytes, .. } => {
+            " (in Rust: with the library's feature `arena`, most freed memory is not reused during a call)"
+        }
         _ => "",
     }
 }

@@ -415,6 +415,9 @@ fn advice_for_module(code: Code, limit: &str, cause: &Cause) -> Option<String> {
         "fuel" => Some(format!(
             "the call computes too much, such as in a hash, a large input or an endless loop: {SEE_LOGS}. If it needs more fuel, {LIMITS}"
         )),
+        "sql_steps" => Some(format!(
+            "a statement probably lacks an index, or runs in a loop: {SEE_LOGS}, and `telegraft sql` with EXPLAIN QUERY PLAN a statement's plan. If the call needs more steps, {LIMITS}"
+        )),
         "module_bytes" => Some(LIMITS.to_owned()),
         "" => is_bug_of_module(code, cause).then(|| SEE_LOGS.to_owned()),
         _ => Some(format!("{SEE_LOGS}. If the call needs more, {LIMITS}")),
@@ -507,6 +510,12 @@ mod tests {
         let rollback = refusal_with(Code::FailedPrecondition, "NO_MODULE", "no", &nothing_before);
         let failure = Failure::from_status("rolling back", &rollback);
         assert!(!failure.message.contains("what to do"), "{}", failure.message);
+    }
+
+    #[test]
+    fn a_call_without_sql_steps_is_told_of_indexes_before_limits() {
+        let advice = advice_for_module(Code::ResourceExhausted, "sql_steps", &Cause::Module).unwrap();
+        assert!(advice.split("machine limits").next().unwrap().contains("lacks an index"), "{advice}");
     }
 
     #[test]

@@ -37,7 +37,8 @@ pub const LIST_TIMEOUT: Duration = Duration::from_mins(10);
 /// The end of a draft's name.
 pub const DRAFT_SUFFIX: &str = ".part";
 
-const ONE_HOST: &str = "a `folder` of files is for one host, and this cluster has several: name a `bucket`";
+const ONE_HOST: &str = "a `folder` of files is for one host, and this cluster has several: name a `bucket`, or make `files` \
+                        in the data folder of each host a link to one shared folder (docs/modules/files.md)";
 pub const NO_KEY: &str = "links to files need a key: give all hosts the setting secrets.key_file";
 
 /// Checks that this host's settings allow a storage.
