@@ -14,7 +14,7 @@ use telegraft_sim::{
     machine::{MachineDisk, wasm::WasmDisk},
 };
 
-use crate::{cluster::Cluster, failure::Failure, machine::Machine};
+use crate::{cluster::Cluster, failure::Failure, machine::Machine, unnoticed::ModuleFailure};
 
 /// Number of entries that the new machine applies in one batch.
 const BATCH_ENTRIES: usize = 64;
@@ -68,10 +68,11 @@ impl Cluster {
         self.process_notices()?;
         self.tally.duplicates = 0;
         for machine in &mut self.machines {
-            self.tally.duplicates += machine.check().map_err(|failure| match failure {
-                Failure::Broken(violation) => machine.violation_failure(violation),
-                other => other,
-            })?;
+            self.tally.duplicates +=
+                machine.check(&mut self.failure_log.failures).map_err(|failure| match failure {
+                    Failure::Broken(violation) => machine.violation_failure(violation),
+                    other => other,
+                })?;
         }
         self.add_to_story(|| "the replicas are equal, and every write was applied once".to_owned());
         Ok(())
@@ -79,10 +80,11 @@ impl Cluster {
 }
 
 impl Machine {
-    /// Checks an idle machine. Returns the number of writes that have reached its log again.
-    fn check(&mut self) -> Result<u64, Failure> {
+    /// Checks an idle machine, and adds the failures of its module to `failures`. Returns the number of writes that
+    /// have reached its log again.
+    fn check(&mut self, failures: &mut Vec<ModuleFailure>) -> Result<u64, Failure> {
         let (first, duplicates) = self.first_entries()?;
-        self.compare_with_a_new_machine(&first)?;
+        failures.extend(self.compare_with_a_new_machine(&first)?);
         self.compare_live_reads().map(|()| duplicates)
     }
 
@@ -157,10 +159,12 @@ impl Machine {
     }
 
     /// Applies the log to a new machine with all duplicate requests blanked out, and compares its outcomes, its effect
-    /// digest and its state with those of the hosts. They are equal only if the hosts applied no duplicate.
-    fn compare_with_a_new_machine(&mut self, first: &FirstEntries) -> Result<(), Failure> {
+    /// digest and its state with those of the hosts. They are equal only if the hosts applied no duplicate. Returns
+    /// the failures of the module that the log has.
+    fn compare_with_a_new_machine(&mut self, first: &FirstEntries) -> Result<Vec<ModuleFailure>, Failure> {
         let mut disk = WasmDisk::new()?;
         let mut machine = disk.open()?;
+        let mut failures = Vec::new();
         let judge = self.world.judge();
         for batch in judge.committed.chunks(BATCH_ENTRIES) {
             let entries: Vec<(Entry, bool)> =
@@ -171,6 +175,13 @@ impl Machine {
                 let at = usize::try_from(entry.index).unwrap_or(usize::MAX) - 1;
                 if !*is_first {
                     continue;
+                }
+                if let Err(rejection) = outcome
+                    && let Some(reader) = machine.reader()
+                    && let Some(mut failure) = ModuleFailure::of_entry(entry, rejection, reader)?
+                {
+                    failure.subject.insert_str(0, &self.prefix);
+                    failures.push(failure);
                 }
                 let Some(hosts_outcome) = judge.outcomes.get(at).copied().flatten() else { continue };
                 if hosts_outcome != outcome_hash(outcome) {
@@ -202,7 +213,7 @@ impl Machine {
                 ),
             );
         }
-        Ok(())
+        Ok(failures)
     }
 }
 

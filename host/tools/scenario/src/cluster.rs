@@ -26,6 +26,7 @@ use crate::{
     outgoing::{Environment, OutgoingCalls},
     service::{Method, Module},
     tally::{Story, Tally},
+    unnoticed::FailureLog,
 };
 
 /// The owner number of timers that end faults between clients and hosts.
@@ -111,6 +112,8 @@ pub struct Cluster {
     pub(crate) answers: VecDeque<(usize, Answer)>,
     pub(crate) story: Story,
     pub(crate) tally: Tally,
+    /// The failures of the modules' code. Those in the log are added by [`Cluster::check`].
+    pub(crate) failure_log: FailureLog,
     /// The streams of a scenario, by their names.
     pub(crate) streams: BTreeMap<String, Stream>,
     /// The calls that a scenario has opened with `as`, by their names.
@@ -163,6 +166,7 @@ impl Cluster {
             answers: VecDeque::new(),
             story: Story(setup.story.then(Vec::new)),
             tally: Tally::default(),
+            failure_log: FailureLog::default(),
             streams: BTreeMap::new(),
             open_calls: BTreeMap::new(),
             due_timers: Vec::new(),

@@ -177,7 +177,8 @@
 //! | `streams.rs`, `time.rs` | subscriptions; letting time pass for alarms and calls |
 //! | `open_call.rs`, `background.rs` | a call or a stream that stays open; how these run beside the steps |
 //! | `check.rs` | what must hold for every module |
-//! | `service.rs`, `matching.rs`, `template.rs` | JSON and protobuf; expectations; variables |
+//! | `invariants.rs`, `unnoticed.rs` | a scenario's SQL invariants; failures that no step sees |
+//! | `service.rs`, `matching.rs`, `comparison.rs`, `template.rs` | JSON and protobuf; expectations; variables |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -187,10 +188,12 @@ mod caller;
 mod check;
 mod client;
 mod cluster;
+mod comparison;
 mod event;
 mod failure;
 mod file;
 mod inject;
+mod invariants;
 mod machine;
 mod matching;
 mod open_call;
@@ -207,6 +210,7 @@ mod streams;
 mod tally;
 mod template;
 mod time;
+mod unnoticed;
 
 pub use client::Stream;
 pub use cluster::{Call, Cluster, Setup};

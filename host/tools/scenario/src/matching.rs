@@ -1,7 +1,10 @@
 //! Compares a reply with an expectation. An object must have the expected fields with their values, and may have more;
-//! a list must have the same number of elements; all other values must be equal.
+//! a list must have the same number of elements; all other values must be equal, or meet a
+//! [comparison](crate::comparison).
 
 use serde_json::Value;
+
+use crate::comparison::{is_comparison, unmet_comparison};
 
 /// Finds the first difference. Returns a description with its position in the reply, or `None` if the reply is as
 /// expected.
@@ -23,6 +26,7 @@ pub fn difference_at(place: &str, expected: &Value, actual: &Value) -> Option<St
                 }
             }
         }),
+        (Value::Object(expected), _) if is_comparison(expected) => unmet_comparison(place, expected, actual),
         (Value::Array(expected), Value::Array(actual)) if expected.len() != actual.len() => {
             Some(format!("{place} has {} elements, expected {}", actual.len(), expected.len()))
         }

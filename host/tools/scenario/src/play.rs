@@ -16,6 +16,7 @@ use crate::{
     client::{Answer, ClientRequest},
     cluster::{Cluster, Setup, decode_answer},
     failure::Failure,
+    invariants::{StepStart, check_invariants},
     machine::FIRST,
     matching::{difference_at, find},
     pending::CallWait,
@@ -28,6 +29,7 @@ use crate::{
     tally::Tally,
     template::{Variables, fill},
     time::TimeAdvance,
+    unnoticed::{ModuleFailure, is_crash},
 };
 
 /// How long a local read is retried until the reply is as expected, in simulated microseconds.
@@ -131,11 +133,21 @@ impl Scenario {
         // Open calls get the clients after those of the branches.
         let count_clients = |step: &Step| step.branches.iter().map(|branch| branch.clients as usize).sum::<usize>();
         cluster.create_clients(self.steps.iter().map(count_clients).max().unwrap_or_default());
-        for step in &self.steps {
-            self.play_step(cluster, step, &mut variables)?;
-        }
-        let no_line = None;
-        cluster.check().map_err(|failure| StepFailure::from_failure(no_line, "the check after the last step", &failure))
+        let mut starts = Vec::new();
+        let played = self.steps.iter().try_for_each(|step| {
+            starts.push(StepStart { line: step.first().map(|action| action.line), committed: cluster.committed() });
+            self.play_step(cluster, step, &mut variables)
+        });
+        let checked = played.and_then(|()| {
+            let no_line = None;
+            let checked = cluster.check();
+            checked.map_err(|failure| StepFailure::from_failure(no_line, "the check after the last step", &failure))
+        });
+        // A violated invariant comes first, because it is often why a later step has failed.
+        check_invariants(&self.invariants, cluster, &starts)?;
+        checked?;
+        cluster.tally.warnings = self.failure_policy.judge(&cluster.failure_log)?;
+        Ok(())
     }
 
     /// Runs all clients of a step's branches until each is done. A task's timers have its index in `tasks` as their
@@ -246,6 +258,11 @@ impl Scenario {
                 let advance = cluster.begin_advance(*by);
                 task.poll(cluster, TaskState::AdvancingTime(advance))?;
             }
+            ActionKind::HoldAlarms => cluster.hold_alarms(machine),
+            ActionKind::ReleaseAlarms => {
+                let advance = cluster.release_alarms(machine);
+                task.poll(cluster, TaskState::AdvancingTime(advance))?;
+            }
             ActionKind::Settle => {
                 let advance = cluster.begin_settling();
                 task.poll(cluster, TaskState::AdvancingTime(advance))?;
@@ -313,6 +330,7 @@ impl Scenario {
                     }
                     return Err(not_as_expected(action, mismatch));
                 }
+                record_rejection(cluster, &expect, &answer, &asking.method);
                 task.save(&asking.save, &answer)?;
             }
             TaskState::Upgrading { module, expect, mut rest } => {
@@ -340,6 +358,7 @@ impl Scenario {
                     ..mismatch
                 };
                 by_hand.handler.check(&handled).map_err(|mismatch| not_as_expected(action, of_handler(mismatch)))?;
+                record_rejection(cluster, &by_hand.handler, &handled, "of a result's handler");
             }
             other => task.state = other,
         }
@@ -436,6 +455,7 @@ impl<'a> Task<'a> {
             .with_variables(&self.variables)
             .map_err(|what| step_failure(action, &Failure::bad_call(what)))?;
         expect.check(&answer).map_err(|why| not_as_expected(action, why))?;
+        record_rejection(cluster, &expect, &answer, &name);
         let has_ended = answer.is_err() || cluster.has_call_ended(&name);
         if receive.ends == Some(!has_ended) {
             let what = if has_ended { "it has ended" } else { "it is still open" }.to_owned();
@@ -556,10 +576,24 @@ impl Action {
             ActionKind::Event(event) => format!("event {}", event.name()),
             ActionKind::Upgrade { module, .. } => format!("event upgrade to {module}"),
             ActionKind::Wait(_) => "event wait".to_owned(),
+            ActionKind::HoldAlarms => "event hold-alarms".to_owned(),
+            ActionKind::ReleaseAlarms => "event release-alarms".to_owned(),
             ActionKind::Settle => "event settle".to_owned(),
             ActionKind::Requests(looking) => format!("requests {}", looking.filter.to),
             ActionKind::Answer(looking, _) => format!("answer {}", looking.filter.to),
         }
+    }
+}
+
+/// Records the rejection of the call `name`, which a step has accepted. `expect_error` asks for that very failure. But
+/// `may_fail` is meant for the module's own refusals, and a crash only happens to have the same code.
+fn record_rejection(cluster: &mut Cluster, expect: &Expectation, answer: &Result<Value, Rejection>, name: &str) {
+    let Err(rejection) = answer else { return };
+    let log = &mut cluster.failure_log;
+    if matches!(expect, Expectation::Rejection { .. }) {
+        log.expected_rejections.push(rejection.clone());
+    } else if is_crash(rejection) {
+        log.failures.push(ModuleFailure { subject: format!("the call {name}"), rejection: rejection.clone() });
     }
 }
 

@@ -10,11 +10,13 @@ use telegraft_proto::v1::CallError;
 use crate::{
     event::{Chaos, Event, Host},
     failure::{Failure, code_name},
+    invariants::Invariant,
     machine::MachineSpec,
     matching::{difference, difference_at},
     outgoing::Environment,
     servers::Filter,
     service::{Method, Module},
+    unnoticed::FailurePolicy,
 };
 
 /// A test of a module. The crate documentation describes the file format.
@@ -31,6 +33,8 @@ pub struct Scenario {
     /// The modules for upgrades, by their names in the file.
     pub(crate) modules: BTreeMap<String, Module>,
     pub(crate) steps: Vec<Step>,
+    pub(crate) invariants: Vec<Invariant>,
+    pub(crate) failure_policy: FailurePolicy,
 }
 
 /// One step: its branches run concurrently. The next step begins when all of them have ended.
@@ -77,6 +81,8 @@ pub(crate) enum ActionKind {
     Upgrade { module: String, expect: Expectation },
     Wait(Duration),
     AdvanceTime(Duration),
+    HoldAlarms,
+    ReleaseAlarms,
     Receive(Box<ReceiveAction>),
     Settle,
     Requests(Box<CallSelection>),

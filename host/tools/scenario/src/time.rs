@@ -67,6 +67,26 @@ impl Cluster {
     pub(crate) fn begin_advance(&mut self, by: Duration) -> TimeAdvance {
         *self.tally.events.entry("advance-time").or_default() += 1;
         self.add_to_story(|| format!("the time advances by {}", humantime::format_duration(by)));
+        self.advance_by(by)
+    }
+
+    /// Keeps the leaders of a machine from firing its alarms, so that calls can meet a deadline that has passed.
+    pub(crate) fn hold_alarms(&mut self, machine: usize) {
+        *self.tally.events.entry("hold-alarms").or_default() += 1;
+        let prefix = self.machines[machine].prefix.clone();
+        self.add_to_story(|| format!("{prefix}no alarm fires from now on"));
+        self.machines[machine].world.holds_alarms = true;
+    }
+
+    /// Lets a machine's alarms fire again. The returned advance ends when the overdue ones have fired.
+    pub(crate) fn release_alarms(&mut self, machine: usize) -> TimeAdvance {
+        let prefix = self.machines[machine].prefix.clone();
+        self.add_to_story(|| format!("{prefix}alarms fire again"));
+        self.machines[machine].world.holds_alarms = false;
+        self.advance_by(Duration::ZERO)
+    }
+
+    fn advance_by(&self, by: Duration) -> TimeAdvance {
         let latest_us = self.machines.iter().map(|machine| machine.world.clocks().1).max().unwrap_or_default();
         let until_us = latest_us.saturating_add(u64::try_from(by.min(ADVANCE_MAX).as_micros()).unwrap_or(0));
         TimeAdvance {
@@ -149,6 +169,7 @@ impl Cluster {
         let earlier = |one: Option<u64>, other: Option<u64>| one.into_iter().chain(other).min();
         let mut due = UpcomingWork { alarm_us: None, call_us: self.outgoing.next_us(), calls: 0 };
         for (machine, committed) in committed.iter_mut().enumerate() {
+            let holds_alarms = self.machines[machine].world.holds_alarms;
             let newest = self.machines[machine].world.newest_machine()?;
             let index = newest.applied_index();
             let reader = newest.reader()?;
@@ -161,7 +182,9 @@ impl Cluster {
             if calls.pending > 0 && !self.has_sender(machine, index) {
                 return None;
             }
-            due.alarm_us = earlier(due.alarm_us, alarms.next_us);
+            if !holds_alarms {
+                due.alarm_us = earlier(due.alarm_us, alarms.next_us);
+            }
             due.call_us = earlier(due.call_us, calls.next_us);
             due.calls += calls.pending + calls.results;
         }

@@ -34,7 +34,8 @@ impl World {
         let Some(reader) = running.machine.reader() else { return };
         let alarms = reader.alarm_summary();
         let calls = reader.call_totals();
-        let alarm = alarms.next_us.map(|due_us| (due_us, alarms.count, Body::FireAlarm(FireAlarm {})));
+        let alarm_us = if self.holds_alarms { None } else { alarms.next_us };
+        let alarm = alarm_us.map(|due_us| (due_us, alarms.count, Body::FireAlarm(FireAlarm {})));
         let result = calls.next_us.map(|due_us| (due_us, calls.results, Body::HandleResult(HandleResult {})));
         // Only the kind that is due first is proposed.
         let Some((due_us, count, body)) = alarm.into_iter().chain(result).min_by_key(|(due_us, ..)| *due_us) else {

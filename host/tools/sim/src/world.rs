@@ -174,6 +174,8 @@ pub struct World {
     pub(crate) subscribers: Vec<Subscriber>,
     /// The time by which a driver has set all clocks forward.
     pub(crate) clock_offset: Micros,
+    /// Whether a driver keeps the leaders from firing alarms.
+    pub holds_alarms: bool,
     /// For each client, the number of writes and linearizable reads that it has completed since the faults ended.
     pub(crate) done_since_heal: Vec<u64>,
     pub(crate) observations: ClientObservations,
@@ -276,6 +278,7 @@ impl World {
             clients,
             subscribers: Vec::new(),
             clock_offset: 0,
+            holds_alarms: false,
             observations: ClientObservations::default(),
             judge: Judge::new(1..=settings.voters),
             trace: Trace::new(keep_lines),

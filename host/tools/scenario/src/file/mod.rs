@@ -19,12 +19,13 @@ use serde_json::Value;
 use telegraft_ports::ErrorWithAdvice;
 use toml::Spanned;
 
-use self::raw::{OneOrMore, RawChaos, RawFile, RawHost, RawStep, json, toml_to_json};
+use self::raw::{OneOrMore, RawChaos, RawFile, RawHost, RawInvariant, RawStep, json, toml_to_json};
 use crate::{
     caller,
     cluster::HOSTS_MAX,
     event::{Chaos, Event, Host, RESTART},
     failure::parse_code,
+    invariants::Invariant,
     machine::{FIRST, MachineSpec},
     outgoing::Environment,
     scenario::{
@@ -34,6 +35,7 @@ use crate::{
     service::Module,
     template::{is_name, variables_in},
     time::ADVANCE_MAX,
+    unnoticed::FailurePolicy,
 };
 
 /// Maximum number of a branch's clients, and of repetitions by each client.
@@ -48,6 +50,9 @@ type StepError = Box<dyn Error + Send + Sync>;
 const ADVANCE_TIME: &str = "advance-time";
 /// The name of the event that waits for the end of all calls.
 const SETTLE: &str = "settle";
+/// The names of the events between which a machine fires no alarm.
+const HOLD_ALARMS: &str = "hold-alarms";
+const RELEASE_ALARMS: &str = "release-alarms";
 
 /// All events, with the keys that each of them takes in addition to `event`.
 const EVENTS: [(&str, &[&str]); 13] = [
@@ -164,8 +169,21 @@ fn read(
         return Err(Mistake::new(name, no_line, why));
     }
     let steps = raw.step.iter().map(|step| reader.step(step)).collect::<Result<_, _>>()?;
+    let invariants = raw.invariant.iter().map(|invariant| reader.invariant(invariant)).collect::<Result<_, _>>()?;
+    let failure_policy = reader.failure_policy(&raw)?;
     let ScenarioReader { hosts, modules, machines, outside, .. } = reader;
-    Ok(Scenario { name: name.to_owned(), hosts, reuse: raw.reuse, chaos, machines, outside, modules, steps })
+    Ok(Scenario {
+        name: name.to_owned(),
+        hosts,
+        reuse: raw.reuse,
+        chaos,
+        machines,
+        outside,
+        modules,
+        steps,
+        invariants,
+        failure_policy,
+    })
 }
 
 /// The line in which a span begins. The first line is 1.
@@ -203,6 +221,22 @@ impl ScenarioReader<'_> {
             lose_replies: rate("lose-replies", given.lose_replies, usual.lose_replies)?,
             duplicate_replies: rate("duplicate-replies", given.duplicate_replies, usual.duplicate_replies)?,
         })
+    }
+
+    /// Reads an invariant. Its SQL is checked in the first seed, when the machine has its tables.
+    fn invariant(&self, raw: &Spanned<RawInvariant>) -> Result<Invariant, Mistake> {
+        let RawInvariant { sql, machine } = raw.get_ref();
+        let machine = self.machine_named(machine.as_deref()).or_else(|why| self.mistake_at(&raw.span(), why))?;
+        Ok(Invariant { line: line_of(self.text, &raw.span()), machine, sql: sql.clone() })
+    }
+
+    /// Reads the keys `checks` and `expected_failures`.
+    fn failure_policy(&self, raw: &RawFile) -> Result<FailurePolicy, Mistake> {
+        if let Some(blank) = raw.expected_failures.iter().find(|text| text.get_ref().trim().is_empty()) {
+            return self.mistake_at(&blank.span(), "an empty text would expect every failure: write a part of one");
+        }
+        let expected_texts = raw.expected_failures.iter().map(|text| text.get_ref().clone()).collect();
+        Ok(FailurePolicy { checks: raw.checks, expected_texts })
     }
 
     /// Reads one step: a single action, or the branches of `parallel`. Afterward, later steps can use the variables
@@ -296,10 +330,9 @@ impl ScenarioReader<'_> {
             [None, None, None, None, None, None, Some(to), None] => self.answer(step, to, of_machine),
             [None, None, None, None, None, None, None, Some(event)] => match event.as_str() {
                 ADVANCE_TIME => advance_time(step, more),
-                SETTLE => step
-                    .check_keys(SETTLE, &[&["event"], more].concat())
-                    .map(|()| ActionKind::Settle)
-                    .map_err(StepError::from),
+                SETTLE => plain_event(step, SETTLE, ActionKind::Settle, more),
+                HOLD_ALARMS => plain_event(step, HOLD_ALARMS, ActionKind::HoldAlarms, of_machine),
+                RELEASE_ALARMS => plain_event(step, RELEASE_ALARMS, ActionKind::ReleaseAlarms, of_machine),
                 _ => self.event(step, event, more),
             },
             _ => Err(format!(
@@ -513,7 +546,7 @@ impl ScenarioReader<'_> {
         }
     }
 
-    /// Reads a step `event`, other than `advance-time` and `settle`. `more` lists further keys that are allowed.
+    /// Reads a step `event`, other than those of time and alarms. `more` lists further keys that are allowed.
     fn event(&mut self, step: &RawStep, name: &str, more: &[&str]) -> Result<ActionKind, StepError> {
         if name == "wait" {
             let allowed: Vec<&str> = ["event", "lasting"].iter().chain(more).copied().collect();
@@ -522,7 +555,8 @@ impl ScenarioReader<'_> {
             return Ok(ActionKind::Wait(parse_duration(lasting)?));
         }
         let Some((_, keys)) = EVENTS.iter().find(|(known, _)| *known == name) else {
-            let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(["wait", ADVANCE_TIME, SETTLE]).collect();
+            let others = ["wait", ADVANCE_TIME, SETTLE, HOLD_ALARMS, RELEASE_ALARMS];
+            let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(others).collect();
             return Err(format!("there is no event {name:?}; there are {}", names.join(", ")).into());
         };
         let takes_machine = keys.iter().any(|key| ["host", "to", "module"].contains(key)) || name == "kill-leader";
@@ -613,6 +647,12 @@ impl ScenarioReader<'_> {
 
 fn has_upgrade(branch: &Branch) -> bool {
     branch.actions.iter().any(|action| matches!(action.kind, ActionKind::Upgrade { .. }))
+}
+
+/// Reads an event that has no keys of its own. `more` lists further keys that are allowed.
+fn plain_event(step: &RawStep, name: &str, kind: ActionKind, more: &[&str]) -> Result<ActionKind, StepError> {
+    step.check_keys(name, &[&["event"], more].concat())?;
+    Ok(kind)
 }
 
 /// Reads the event `advance-time`, whose key `by` says how far the clocks jump. `more` lists further keys that are

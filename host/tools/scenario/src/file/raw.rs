@@ -7,6 +7,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use toml::Spanned;
 
+use crate::unnoticed::Checks;
+
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawFile {
@@ -30,6 +32,19 @@ pub(super) struct RawFile {
     pub calls: Option<Spanned<RawMishaps>>,
     #[serde(default)]
     pub step: Vec<Spanned<RawStep>>,
+    #[serde(default)]
+    pub invariant: Vec<Spanned<RawInvariant>>,
+    #[serde(default)]
+    pub checks: Checks,
+    #[serde(default)]
+    pub expected_failures: Vec<Spanned<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawInvariant {
+    pub sql: String,
+    pub machine: Option<String>,
 }
 
 pub(super) type RawUploads = BTreeMap<Spanned<String>, RawUpload>;

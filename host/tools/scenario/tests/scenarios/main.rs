@@ -2,6 +2,7 @@
 //! gives exactly the same events.
 
 mod calls;
+mod checks;
 mod fixture;
 mod live;
 mod mistakes;

@@ -97,8 +97,9 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
     }
     let Some(wrong) = played.failure.clone() else {
         if output.json {
-            return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string() }));
+            return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string(), "warnings": played.tally.warnings }));
         }
+        print_warnings(&played.tally, output);
         output.line(&format!("seed {seed} passed (event digest {})", played.digest));
         return Ok(());
     };
@@ -193,14 +194,26 @@ fn tally_json(tally: &Tally) -> Value {
     })
 }
 
+/// Prints the failures of the module that no step has expected.
+fn print_warnings(tally: &Tally, output: Output) {
+    for warning in &tally.warnings {
+        output.line(&format!("warning: {warning}"));
+    }
+    if !tally.warnings.is_empty() {
+        output.line("To make such failures fail the test, put checks = \"strict\" at the top of the scenario.");
+    }
+}
+
 /// Prints the summary of a simulation in which all seeds have passed: its speed, and counts of what happened in it.
 fn report_passed(args: &TestArgs, report: &Report, output: Output) -> Result<(), Failure> {
     let tally = &report.tally;
     if output.json {
         return output.json(&json!({
             "passed": true, "first": args.first, "seeds": report.passed, "wall_s": report.wall.as_secs_f64(), "tally": tally_json(tally),
+            "warnings": tally.warnings,
         }));
     }
+    print_warnings(tally, output);
     output.line(&format!(
         "{} passed in {:.1} s ({:.0} a second; {:.0} simulated seconds)",
         counted(report.passed, "seed"),
