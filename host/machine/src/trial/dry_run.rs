@@ -17,6 +17,7 @@ use super::{
     copy::{leave_free, open_unsynced},
     data_loss,
     edited_migrations::MigrationComparison,
+    guest_tables::migration_names,
     setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
 use crate::{
@@ -94,8 +95,6 @@ impl Trial<'_> {
         let compile_time = started_at.elapsed();
         // Declared first, so that it is dropped after the machine that uses it.
         let folder = TrialFolder::new(self.folder)?;
-        let edited =
-            if candidate.returns { None } else { self.find_edited_migration(candidate, &inspection, &folder)? };
         let started_at = Instant::now();
         let live = self.live_database()?;
         let index = live.index;
@@ -104,6 +103,12 @@ impl Trial<'_> {
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = started_at.elapsed();
         check_not_stopped(self.stop)?;
+        let edited = if candidate.returns {
+            None
+        } else {
+            let recorded = migration_names(machine.core().conn()?, &inspection.name, 0);
+            self.find_edited_migration(candidate, &inspection, &recorded, &folder)?
+        };
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
@@ -111,11 +116,12 @@ impl Trial<'_> {
     }
 
     /// The first migration of the active module that the candidate has changed. `None` if there is none, or if the
-    /// candidate is not a later version of the active module.
+    /// candidate is not a later version of the active module. The machine has `recorded` these names of migrations.
     fn find_edited_migration(
         &self,
         candidate: &Candidate,
         inspection: &Inspection,
+        recorded: &[String],
         folder: &TrialFolder,
     ) -> Result<Option<EditedMigration>, TrialError> {
         let is_earlier = |record: &ModuleRecord| {
@@ -124,7 +130,7 @@ impl Trial<'_> {
         let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else { return Ok(None) };
         let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
         MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
-            .first_edited(&prepared, inspection.schema)
+            .first_edited(&prepared, inspection.schema, recorded)
     }
 }
 

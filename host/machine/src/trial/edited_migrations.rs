@@ -135,11 +135,24 @@ pub(super) struct MigrationComparison<'a> {
 
 impl MigrationComparison<'_> {
     /// The first migration of the active module that differs in a candidate with the same name, whose schema version is
-    /// no lower.
-    pub fn first_edited(&self, candidate: &PreparedModule, schema: u32) -> Result<Option<EditedMigration>, TrialError> {
+    /// no lower. The live machine has `recorded` these names of migrations.
+    pub fn first_edited(
+        &self,
+        candidate: &PreparedModule,
+        schema: u32,
+        recorded: &[String],
+    ) -> Result<Option<EditedMigration>, TrialError> {
         let old = &self.active.prepared;
         let applied = self.active.record.schema;
         let (database, mut was) = self.trace_init(self.empty_database()?, old, None)?;
+        // A name that a migration has got after it ran may not be recorded yet. Then only its position counts.
+        for (_, name) in was.names.extract_if(.., |_, name| !recorded.contains(name)) {
+            if let Some(database) = &database {
+                // The table is the module's own, so it may be missing or have any other form.
+                let _ =
+                    database.host().execute("DELETE FROM telegraft_migrations WHERE name = ?1 -- _telegraft_", [name]);
+            }
+        }
         // What an existing machine runs after the active module's migrations.
         let rest = match database {
             Some(database) if was.are_complete && schema > applied => {

@@ -167,7 +167,7 @@ fn a_numbered_migration_that_a_merge_has_displaced_is_told_from_an_edited_one() 
 fn named(number: u32, name: &str, statements: &str) -> String {
     format!(
         "CREATE TABLE IF NOT EXISTS telegraft_migrations (module, position PRIMARY KEY, name);
-         REPLACE INTO telegraft_migrations VALUES (?, ?, ?) | 0 | {number} | {name}; {statements}"
+         REPLACE INTO telegraft_migrations VALUES ('probe', ? + ?, ?) | 0 | {number} | {name}; {statements}"
     )
 }
 
@@ -187,4 +187,13 @@ fn named_migrations_are_compared_by_their_names() {
     let other_seed = named(3, "seed", "DELETE FROM services");
     let changed = edited(&[CREATE, &first, &second], &[CREATE, &named(2, "price", price), &other_seed]).unwrap();
     assert_eq!((changed.kind(), &*changed.name, &*changed.was), (Kind::Unspecified, "seed", seed));
+}
+
+#[test]
+fn a_migration_whose_name_is_not_recorded_yet_must_keep_its_position() {
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[CREATE, MASSAGE]));
+    logged.install(&with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]));
+    let merged = with_migrations(&[CREATE, &named(2, "yoga", YOGA), &named(3, "massage", MASSAGE)]);
+    assert_eq!(logged.dry_run(&merged).unwrap().edited.map(|one| one.kind()), Some(Kind::Displaced));
 }
