@@ -97,9 +97,7 @@ impl EffectComparison {
         old: EntryEffects<'_>,
         new: EntryEffects<'_>,
     ) -> rusqlite::Result<Vec<(String, Example)>> {
-        if old.journal.rows == new.journal.rows {
-            return Ok(Vec::new());
-        }
+        // Equal journals prove nothing: they have values by position, and a migration may have reordered the columns.
         let mut changed_tables: BTreeSet<&str> = old.journal.rows.iter().map(|row| &*row.table).collect();
         for name in new.journal.rows.iter().map(|row| &*row.table).collect::<BTreeSet<_>>() {
             changed_tables.insert(name);

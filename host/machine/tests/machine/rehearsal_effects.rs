@@ -60,6 +60,20 @@ fn rows_are_compared_in_the_columns_that_both_modules_have() {
     );
 }
 
+#[test]
+fn values_that_land_in_swapped_columns_are_a_difference() {
+    let schema = "CREATE TABLE transfers (payer, payee)";
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[schema]));
+    logged.one(call("execute", "INSERT INTO transfers VALUES ('ada', 'bob')")).unwrap();
+    let swap = "DROP TABLE transfers; CREATE TABLE transfers (payee, payer)";
+    let (report, _) = logged.rehearse(&with_migrations(&[schema, swap]), 100).unwrap();
+    assert_eq!(
+        summary(&report),
+        ["rows transfers x1: writes payer = 'ada', payee = 'bob' / writes payer = 'bob', payee = 'ada'"]
+    );
+}
+
 /// A module in which one text is replaced by another of the same length.
 fn patched(module: &[u8], from: &str, to: &str) -> &'static [u8] {
     let start = module.windows(from.len()).position(|window| window == from.as_bytes()).unwrap();
