@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use telegraft_ports::{cause::Migration, sizes::format_count};
-use telegraft_proto::v1::{DeployProject, DryRunReport, MachineDryRun, TryModule, edited_migration::Kind};
+use telegraft_proto::v1::{
+    DeployProject, DryRunReport, EditedMigration, MachineDryRun, TryModule, edited_migration::Kind,
+};
 
 use crate::{
     data_losses::{data_loss_refusal, describe_loss, total_losses},
@@ -65,8 +67,8 @@ impl Trial {
         {
             return Some(format!("{machines}: {newer_data}"));
         }
-        let edited = first.edited_migration.as_ref()?;
-        if edited.only_parameters && !request.strict_checks {
+        let edited = edit_of(first)?;
+        if first.edited_migration.is_none() && !request.strict_checks {
             return None;
         }
         let may_be_harmless = edited.kind() == Kind::Unspecified && !request.for_dev;
@@ -193,10 +195,15 @@ fn breaking_change_lines(report: &DryRunReport) -> Vec<String> {
     report.breaking_changes.iter().map(|change| format!("breaks deployed clients: {}", printable(change))).collect()
 }
 
+/// The edited migration of a report, whether its statements or only their parameters differ.
+fn edit_of(report: &DryRunReport) -> Option<&EditedMigration> {
+    report.edited_migration.as_ref().or(report.edited_parameters.as_ref())
+}
+
 /// Says which migration was edited, removed or displaced after it ran, if one was, and what to do.
 #[must_use]
 pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
-    let edited = report.edited_migration.as_ref()?;
+    let edited = edit_of(report)?;
     let [was, is] = [&edited.was, &edited.is].map(|sql| match &**sql {
         "" => "(no further statement)".to_owned(),
         sql => printable(&sql.split_whitespace().collect::<Vec<_>>().join(" ")),

@@ -48,6 +48,8 @@ async fn a_strict_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed(
     refused(&run(&format!("{activate} --machine t/*")).await?, &["t/1, t/2: the migrations", "6 rows of t"])?;
     let tried = desk.run("module activate FOLDER/a.wasm --dry-run --machine t/2").await?;
     assert_eq!(tried["data_losses"], json!([{ "table": "t", "column": "", "count": 3 }]));
+    assert_eq!(tried["edited_migration"]["kind"], "edited");
+    assert_eq!(tried.get("edited_parameters"), Some(&json!(null)));
 
     write_project("always")?;
     refused(&run(deploy).await?, &["the key checks must be"])?;

@@ -16,7 +16,7 @@ use super::{
     candidate::{self, Activation, Candidate},
     copy::{leave_free, open_unsynced},
     data_loss,
-    edited_migrations::MigrationComparison,
+    edited_migrations::{FirstEdit, MigrationComparison},
     guest_tables::migration_names,
     setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
@@ -44,6 +44,8 @@ pub struct DryRun {
     pub compile_time: Duration,
     /// A migration of the active module that differs in this one.
     pub edited: Option<EditedMigration>,
+    /// The same, if its statements differ only in their parameters.
+    pub edited_parameters: Option<EditedMigration>,
     /// The rows and values that the activation deletes.
     pub data_losses: Vec<DataLoss>,
 }
@@ -78,6 +80,7 @@ pub fn dry_run_on_empty(
         copy_time,
         compile_time,
         edited: None,
+        edited_parameters: None,
         data_losses: Vec::new(),
     })
 }
@@ -103,8 +106,8 @@ impl Trial<'_> {
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = started_at.elapsed();
         check_not_stopped(self.stop)?;
-        let edited = if candidate.returns {
-            None
+        let edit = if candidate.returns {
+            FirstEdit::default()
         } else {
             let recorded = migration_names(machine.core().conn()?, &inspection.name, 0);
             self.find_edited_migration(candidate, &inspection, &recorded, &folder)?
@@ -112,22 +115,34 @@ impl Trial<'_> {
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
-        Ok(DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited, data_losses })
+        Ok(DryRun {
+            inspection,
+            activation,
+            index,
+            database_bytes,
+            copy_time,
+            compile_time,
+            edited: edit.migration,
+            edited_parameters: edit.parameters,
+            data_losses,
+        })
     }
 
-    /// The first migration of the active module that the candidate has changed. `None` if there is none, or if the
-    /// candidate is not a later version of the active module. The machine has `recorded` these names of migrations.
+    /// The first migration of the active module that the candidate has changed. There is none if the candidate is not a
+    /// later version of the active module. The machine has `recorded` these names of migrations.
     fn find_edited_migration(
         &self,
         candidate: &Candidate,
         inspection: &Inspection,
         recorded: &[String],
         folder: &TrialFolder,
-    ) -> Result<Option<EditedMigration>, TrialError> {
+    ) -> Result<FirstEdit, TrialError> {
         let is_earlier = |record: &ModuleRecord| {
             record.name == inspection.name && record.schema <= inspection.schema && record.digest != inspection.digest
         };
-        let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else { return Ok(None) };
+        let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else {
+            return Ok(FirstEdit::default());
+        };
         let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
         MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
             .first_edited(&prepared, inspection.schema, recorded)

@@ -123,6 +123,14 @@ fn first_differing_text(was: &Statements, is: &Statements) -> Option<usize> {
     (!are_equal && !is_cut_off_before_a_difference).then_some(place)
 }
 
+/// The first difference between the migrations that a machine has run and those of a candidate. At most one is set.
+#[derive(Default)]
+pub(super) struct FirstEdit {
+    pub migration: Option<EditedMigration>,
+    /// The statements differ only in their parameters.
+    pub parameters: Option<EditedMigration>,
+}
+
 /// Runs migrations.
 pub(super) struct MigrationComparison<'a> {
     pub active: &'a ActiveModule,
@@ -141,7 +149,7 @@ impl MigrationComparison<'_> {
         candidate: &PreparedModule,
         schema: u32,
         recorded: &[String],
-    ) -> Result<Option<EditedMigration>, TrialError> {
+    ) -> Result<FirstEdit, TrialError> {
         let old = &self.active.prepared;
         let applied = self.active.record.schema;
         let (database, mut was) = self.trace_init(self.empty_database()?, old, None)?;
@@ -166,12 +174,13 @@ impl MigrationComparison<'_> {
             && let Some((number, name)) = was.names.iter().find(|(_, name)| is.number_of(name).is_none())
         {
             let kind = Kind::Missing.into();
-            return Ok(Some(EditedMigration { number: *number, name: name.clone(), kind, ..Default::default() }));
+            let missing = EditedMigration { number: *number, name: name.clone(), kind, ..Default::default() };
+            return Ok(FirstEdit { migration: Some(missing), parameters: None });
         }
         let is_reordered = is.sort_after(&was, applied);
         if is_reordered && !is.are_complete {
             // The statements that are cut off would belong somewhere in the middle.
-            return Ok(None);
+            return Ok(FirstEdit::default());
         }
         let old_count = was.list.len();
         was.list.extend_from_slice(&rest.list);
@@ -186,7 +195,7 @@ impl MigrationComparison<'_> {
         let text_place = first_differing_text(&was, &is);
         let mut pairs = was.list.iter().zip(&is.list).take(comparable_count);
         let parameter_place = pairs.position(|(one, other)| one.params != other.params && !one.is_of_backfill());
-        let Some(place) = text_place.or(parameter_place) else { return Ok(None) };
+        let Some(place) = text_place.or(parameter_place) else { return Ok(FirstEdit::default()) };
 
         let old_number = self.migration_of(old, &was, place)?;
         let new_number = self.migration_of(candidate, &is, place)?;
@@ -201,14 +210,17 @@ impl MigrationComparison<'_> {
         let runs_twice = rest.list.first().is_some_and(|next| displaced.iter().any(|one| one.repeats(next)));
         let has_moved = displaced.first().is_some_and(|first| is.list.iter().skip(place).any(|one| one.repeats(first)));
         let kind = if runs_twice && has_moved { Kind::Displaced } else { Kind::Unspecified };
-        Ok(Some(EditedMigration {
+        let edited = Some(EditedMigration {
             number: number.min(applied),
             name: was.names.get(&number.min(applied)).cloned().unwrap_or_default(),
             was: text(&was, old_number),
             is: text(&is, new_number),
             kind: kind.into(),
-            only_parameters: text_place.is_none(),
-        }))
+        });
+        Ok(match text_place {
+            Some(_) => FirstEdit { migration: edited, parameters: None },
+            None => FirstEdit { migration: None, parameters: edited },
+        })
     }
 
     /// The number of the migration that has the statement at `place`, among `all` statements of the module's `init`

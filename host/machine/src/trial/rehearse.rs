@@ -278,6 +278,7 @@ impl Trial<'_> {
                 copy_time,
                 compile_time,
                 edited: None,
+                edited_parameters: None,
                 data_losses,
             };
             return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use telegraft_machine::trial::DryRun;
 use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
 
 use crate::{
@@ -140,10 +141,15 @@ fn renames_copies_and_empty_columns_are_no_loss() {
 }
 
 /// What a machine that has run the `old` migrations says of the `new` ones.
-fn edited(old: &[&str], new: &[&str]) -> Option<EditedMigration> {
+fn dry_run_after(old: &[&str], new: &[&str]) -> DryRun {
     let mut logged = LoggedRig::empty();
     logged.install(&with_migrations(old));
-    logged.dry_run(&with_migrations(new)).unwrap().edited
+    logged.dry_run(&with_migrations(new)).unwrap()
+}
+
+fn edited(old: &[&str], new: &[&str]) -> Option<EditedMigration> {
+    let run = dry_run_after(old, new);
+    run.edited.or(run.edited_parameters)
 }
 
 const CREATE: &str = "CREATE TABLE services (name TEXT)";
@@ -152,15 +158,25 @@ const YOGA: &str = "INSERT INTO services VALUES (?) | yoga";
 
 #[test]
 fn a_numbered_migration_that_a_merge_has_displaced_is_told_from_an_edited_one() {
-    let summary =
-        |old: &[&str], new: &[&str]| edited(old, new).map(|one| (one.number, one.kind(), one.only_parameters));
+    let summary = |old: &[&str], new: &[&str]| edited(old, new).map(|one| (one.number, one.kind()));
     let price = "ALTER TABLE services ADD COLUMN price";
     let room = "ALTER TABLE services ADD COLUMN room";
     assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, MASSAGE, YOGA]), None);
-    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, YOGA, MASSAGE]), Some((2, Kind::Displaced, true)));
-    assert_eq!(summary(&[CREATE, price], &[CREATE, room, price]), Some((2, Kind::Displaced, false)));
-    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, YOGA]), Some((2, Kind::Unspecified, true)));
-    assert_eq!(summary(&[CREATE, price], &[CREATE, room, MASSAGE]), Some((2, Kind::Unspecified, false)));
+    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, YOGA, MASSAGE]), Some((2, Kind::Displaced)));
+    assert_eq!(summary(&[CREATE, price], &[CREATE, room, price]), Some((2, Kind::Displaced)));
+    assert_eq!(summary(&[CREATE, MASSAGE], &[CREATE, YOGA]), Some((2, Kind::Unspecified)));
+    assert_eq!(summary(&[CREATE, price], &[CREATE, room, MASSAGE]), Some((2, Kind::Unspecified)));
+}
+
+/// A host of 0.5.0 that plans a deployment refuses any edited migration, and has deployed other parameters.
+#[test]
+fn an_edit_of_only_parameters_is_reported_apart_from_edited_migrations() {
+    let parameters = dry_run_after(&[CREATE, MASSAGE], &[CREATE, YOGA]);
+    assert_eq!(parameters.edited, None);
+    assert_eq!(parameters.edited_parameters.unwrap().is, "INSERT INTO services VALUES (?) with 'yoga'");
+    let statement = dry_run_after(&[CREATE, MASSAGE], &[CREATE, "DELETE FROM services"]);
+    assert_eq!(statement.edited.unwrap().is, "DELETE FROM services");
+    assert_eq!(statement.edited_parameters, None);
 }
 
 /// A migration with the record that a guest library makes of it.
@@ -195,5 +211,5 @@ fn a_migration_whose_name_is_not_recorded_yet_must_keep_its_position() {
     logged.install(&with_migrations(&[CREATE, MASSAGE]));
     logged.install(&with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]));
     let merged = with_migrations(&[CREATE, &named(2, "yoga", YOGA), &named(3, "massage", MASSAGE)]);
-    assert_eq!(logged.dry_run(&merged).unwrap().edited.map(|one| one.kind()), Some(Kind::Displaced));
+    assert_eq!(logged.dry_run(&merged).unwrap().edited_parameters.map(|one| one.kind()), Some(Kind::Displaced));
 }

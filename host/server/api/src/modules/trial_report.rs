@@ -11,7 +11,17 @@ use telegraft_server_cluster::{activations::requests::module_info, modules::tria
 
 /// Converts the report of a dry run.
 pub fn dry_run_report(report: DryRun) -> DryRunReport {
-    let DryRun { inspection, activation, index, database_bytes, copy_time, compile_time, edited, data_losses } = report;
+    let DryRun {
+        inspection,
+        activation,
+        index,
+        database_bytes,
+        copy_time,
+        compile_time,
+        edited,
+        edited_parameters,
+        data_losses,
+    } = report;
     let (refused, refused_code) = match activation.refused {
         Some(rejection) => (rejection.message(), rejection.code() as i32),
         None => (String::new(), 0),
@@ -47,6 +57,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         database_bytes,
         service: inspection.service.into(),
         edited_migration: edited,
+        edited_parameters,
         data_losses,
         migrations: activation.migrations,
     }

@@ -327,7 +327,7 @@ impl Watcher {
     /// Says why the machine of a dry run cannot keep its data, if so. Otherwise prints the dry run's warnings.
     fn judge_migrations(&self, report: &DryRunReport) -> Result<Option<String>, Failure> {
         let divergence = describe_newer_data(report).or_else(|| describe_edited_migration(report));
-        let only_parameters = report.edited_migration.as_ref().is_some_and(|edited| edited.only_parameters);
+        let only_parameters = report.edited_parameters.is_some();
         if divergence.is_some() && (!only_parameters || has_strict_checks(self.source.path())?) {
             return Ok(divergence);
         }

@@ -21,8 +21,8 @@ use telegraft_cli_base::{
 use telegraft_project::{describe_edited_migration, describe_loss};
 use telegraft_proto::ON_ALARM;
 use telegraft_proto::v1::{
-    DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
-    RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
+    DryRunReport, EditedMigration, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress,
+    RehearsalReport, RehearsedAnswer, RehearsedModule, TryModule, edited_migration::Kind, rehearsal_event::Event,
 };
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
@@ -315,8 +315,18 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         "fuel": report.fuel, "sql_steps": report.sql_steps,
         "init_us": report.init_us, "copy_us": report.copy_us, "compile_us": report.compile_us, "wait_us": report.wait_us,
         "index": report.index, "database_bytes": report.database_bytes, "breaking_changes": report.breaking_changes,
-        "edited_migration": report.edited_migration.as_ref().map(|one| json!({ "number": one.number, "name": one.name, "was": one.was, "is": one.is })),
+        "edited_migration": report.edited_migration.as_ref().map(edit_json),
+        "edited_parameters": report.edited_parameters.as_ref().map(edit_json),
     })
+}
+
+fn edit_json(edit: &EditedMigration) -> Value {
+    let kind = match edit.kind() {
+        Kind::Unspecified => "edited",
+        Kind::Missing => "missing",
+        Kind::Displaced => "displaced",
+    };
+    json!({ "number": edit.number, "name": edit.name, "kind": kind, "was": edit.was, "is": edit.is })
 }
 
 /// Prints for people whether the module would be activated, what the activation did to a copy of the state, and what it
