@@ -106,8 +106,9 @@ async fn a_rehearsal_fails_for_other_rows_only_if_it_is_strict_and_they_are_not_
     desk.0.cluster.passed()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn dev_follows_a_branch_with_fewer_migrations_and_empties_the_machines_that_refer_to_the_data() -> Result<()> {
+/// Lets `dev --start-over` follow a branch with fewer migrations, and checks which machines it has `emptied`. Returns its
+/// standard error.
+async fn follow_shorter_branch(checks: &str, emptied: &[&str]) -> Result<String> {
     let folder = tempfile::tempdir()?;
     let ports = DevPorts::reserve()?;
     let project = folder.path().join("desk");
@@ -118,17 +119,30 @@ async fn dev_follows_a_branch_with_fewer_migrations_and_empties_the_machines_tha
         machines.a.module = 'a.wasm'
         machines.caller = { module = 'other.wasm', calls = ['a'] }
         machines.unrelated.module = 'other.wasm'";
-    fs::write(project.join("telegraft.toml"), file)?;
+    fs::write(project.join("telegraft.toml"), format!("{checks}\n{file}"))?;
     let mut dev = Dev::start_with(&ports, &["--start-over", "--project"], &project, folder.path(), PATIENCE).await?;
     dev.event("deployed", PATIENCE).await?;
 
     fs::write(project.join("a.wasm"), FILLED.build()?)?;
     let failed = dev.event("failed", PATIENCE).await?.to_string();
     ensure!(failed.contains("the data has had 2 migrations"), "{failed}");
-    assert_eq!(dev.event("started_over", PATIENCE).await?["machines"], json!(["a", "caller"]));
+    assert_eq!(dev.event("started_over", PATIENCE).await?["machines"], json!(emptied));
     dev.event("deployed", PATIENCE).await?;
     dev.ask(1, &["sql", "SELECT v FROM t", "--machine", "a"]).await?.json()?;
+    let errors = dev.errors();
     ensure!(dev.stop().await?.success());
+    Ok(errors)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_strict_checks_dev_also_empties_the_machines_that_refer_to_the_data() -> Result<()> {
+    follow_shorter_branch("checks = 'strict'", &["a", "caller"]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_strict_checks_dev_only_names_the_machines_that_refer_to_the_data() -> Result<()> {
+    let errors = follow_shorter_branch("", &["a"]).await?;
+    ensure!(errors.contains("starting over keeps the data of caller,"), "{errors}");
     Ok(())
 }
 

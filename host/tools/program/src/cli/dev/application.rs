@@ -176,6 +176,7 @@ impl Application {
         }
         self.left_out = wanted.left_out;
         let entries = wanted.manifest.machines.clone();
+        let strict_checks = has_strict_checks(&file.folder)?;
         let request = DeployProject {
             project: name.clone(),
             manifest: Some(wanted.manifest),
@@ -184,14 +185,14 @@ impl Application {
             // The cluster is this command's own, whatever was deployed to it meanwhile.
             changes_environment: true,
             for_dev: true,
-            strict_checks: has_strict_checks(&file.folder)?,
+            strict_checks,
             ..DeployProject::default()
         };
         let mut submitted = match submit(&self.target, request, files, output).await {
             Ok(submitted) => submitted,
             Err(mut failure) => {
                 if let Some(edited) = failure.details.edited.as_mut().filter(|edited| !edited.is_empty()) {
-                    *edited = start_over::with_linked_machines(&self.target, &entries, edited).await?;
+                    *edited = start_over::with_linked_machines(&self.target, &entries, edited, strict_checks).await?;
                 }
                 return Err(failure);
             }
