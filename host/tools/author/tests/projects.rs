@@ -10,7 +10,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use telegraft_author::{
-    BuildError, Language, Manifest, NewProject, UpdateReport, build, check, has_copied_library, new, update,
+    BuildError, Language, Manifest, NewProject, UpdateReport, build, check, has_copied_library, javascript::prepare,
+    new, update,
 };
 use telegraft_ports::{Digest, chain};
 
@@ -164,6 +165,29 @@ fn the_lock_file_has_all_packages_of_the_starter_and_the_library() -> Result<()>
         let package = json(folder.path().join(place).join("package.json"))?;
         for key in ["name", "version", "dependencies", "devDependencies"] {
             ensure!(lock["packages"][place][key] == package[key], "{key} of {place:?}: see docs/internals/hacking.md");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn npm_installs_despite_a_declared_manager_until_that_has_a_lock_file() -> Result<()> {
+    for declaration in ["yarn@1.22.22", "bun@1.2.0", "pnpm@10.0.0"] {
+        let folder = tempfile::tempdir()?;
+        let root = folder.path();
+        let package = serde_json::json!({ "packageManager": declaration, "dependencies": { "rules": "file:rules" } });
+        fs::write(root.join("package.json"), package.to_string())?;
+        fs::write(root.join("package-lock.json"), r#"{"lockfileVersion": 3, "packages": {}}"#)?;
+        fs::create_dir(root.join("rules"))?;
+        fs::write(root.join("rules/package.json"), r#"{"name": "rules", "version": "1.0.0"}"#)?;
+        prepare(root, &mut |_| {})?;
+        ensure!(root.join("node_modules/.package-lock.json").exists(), "npm has not run for {declaration}");
+
+        if declaration.starts_with("yarn") {
+            fs::remove_dir_all(root.join("node_modules"))?;
+            fs::write(root.join("yarn.lock"), "# yarn lockfile v1\n")?;
+            let refusal = chain(&prepare(root, &mut |_| {}).err().context("npm has run")?);
+            ensure!(refusal.contains("Yarn manages these packages"), "{refusal}");
         }
     }
     Ok(())

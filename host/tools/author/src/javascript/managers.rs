@@ -30,7 +30,11 @@ impl PackageManager {
     /// The manager of the packages in `folder`, which need not exist yet.
     pub(crate) fn of(folder: &Path) -> Self {
         let owners = package_and_workspaces(folder);
-        if let Some(declared) = owners.iter().rev().find_map(|owner| Self::declared_in(owner)) {
+        // Corepack declares a manager by itself. That does not count while only npm has locked the packages.
+        let has_npm_lock = owners.last().is_some_and(|outermost| Self::Npm.has_lock_file_in(outermost));
+        if let Some(declared) = owners.iter().rev().find_map(|owner| Self::declared_in(owner))
+            && (!has_npm_lock || owners.iter().any(|owner| declared.has_lock_file_in(owner)))
+        {
             return declared;
         }
         if is_in_pnpm_workspace(folder) {
@@ -60,21 +64,23 @@ impl PackageManager {
 
     /// The manager whose files a folder has.
     fn by_files_in(folder: &Path) -> Option<Self> {
-        let has_any = |names: &[&str]| names.iter().any(|name| folder.join(name).exists());
-        if has_any(&["package-lock.json", "npm-shrinkwrap.json"]) {
-            Some(Self::Npm)
-        } else if has_any(&["pnpm-lock.yaml"]) {
-            Some(Self::Pnpm)
-        } else if has_any(&["bun.lock", "bun.lockb"]) {
-            // Bun can write a `yarn.lock` beside its own, so it comes before Yarn.
-            Some(Self::Bun)
-        } else if has_any(&["yarn.lock", ".yarnrc.yml"]) {
-            Some(Self::yarn_in(folder))
-        } else if has_any(&["deno.lock"]) {
-            Some(Self::Deno)
-        } else {
-            None
-        }
+        // Bun can write a `yarn.lock` beside its own, so it comes before Yarn.
+        let managers = [Self::Npm, Self::Pnpm, Self::Bun, Self::yarn_in(folder), Self::Deno];
+        let has_berry_settings = folder.join(".yarnrc.yml").exists();
+        managers
+            .into_iter()
+            .find(|manager| manager.has_lock_file_in(folder) || (*manager == Self::YarnBerry && has_berry_settings))
+    }
+
+    fn has_lock_file_in(self, folder: &Path) -> bool {
+        let names: &[&str] = match self {
+            Self::Npm => &["package-lock.json", "npm-shrinkwrap.json"],
+            Self::Pnpm => &["pnpm-lock.yaml"],
+            Self::YarnClassic | Self::YarnBerry => &["yarn.lock"],
+            Self::Bun => &["bun.lock", "bun.lockb"],
+            Self::Deno => &["deno.lock"],
+        };
+        names.iter().any(|name| folder.join(name).exists())
     }
 
     fn yarn_in(folder: &Path) -> Self {
@@ -218,7 +224,8 @@ mod tests {
             (r#""devEngines": {"packageManager": {"name": "bun"}}"#, Bun),
         ] {
             let package = format!(r#"{{"workspaces": ["apps/*"], {declaration}}}"#);
-            assert_eq!(manager_in(&package, &["package-lock.json"]), expected, "{declaration}");
+            assert_eq!(manager_in(&package, &LOCK_FILES), expected, "{declaration}");
+            assert_eq!(manager_in(&package, &[]), expected, "{declaration}");
         }
     }
 
