@@ -61,20 +61,29 @@ impl Trial {
             return None;
         }
         let first = self.reports.first()?;
-        let machines = list_names(&self.machines);
         if request.for_dev
             && let Some(newer_data) = describe_newer_data(first)
         {
-            return Some(format!("{machines}: {newer_data}"));
+            return Some(format!("{}: {newer_data}", list_names(&self.machines)));
         }
-        let edited = edit_of(first)?;
-        if first.edited_migration.is_none() && !request.strict_checks {
-            return None;
-        }
+        // Machines with the same module may have recorded different migrations, so each report counts.
+        let report = self.reports.iter().find(|report| has_refused_edit(report, request))?;
+        let edited = edit_of(report)?;
         let may_be_harmless = edited.kind() == Kind::Unspecified && !request.for_dev;
         let advice =
             if may_be_harmless { "\n  if the edit changes nothing, add --allow-edited-migrations" } else { "" };
-        Some(format!("{machines}: {}{advice}", describe_edited_migration(first)?))
+        Some(format!("{}: {}{advice}", self.machines_with_edit(edited), describe_edited_migration(report)?))
+    }
+
+    /// Lists the machines that have this edit. The first report stands for those that were not tried.
+    fn machines_with_edit(&self, edit: &EditedMigration) -> String {
+        let mut names = Vec::new();
+        for (place, name) in self.machines.iter().enumerate() {
+            if self.reports.get(place).or(self.reports.first()).and_then(edit_of) == Some(edit) {
+                names.push(name.clone());
+            }
+        }
+        list_names(&names)
     }
 
     /// The message about data that would be lost, unless the request allows that.
@@ -127,7 +136,8 @@ impl Trial {
             let wait = Duration::from_micros(self.reports.iter().map(|report| report.wait_us).max().unwrap_or(0));
             let tried = counted(self.reports.len() as u64, "machine");
             let data_losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
-            step.details.extend(describe_effects(&DryRunReport { data_losses, ..first.clone() }));
+            let shown = self.reports.iter().find(|report| edit_of(report).is_some()).unwrap_or(first);
+            step.details.extend(describe_effects(&DryRunReport { data_losses, ..shown.clone() }));
             step.details.push(format!(
                 "tried on copies of {tried}: writes would wait up to {:.1} ms",
                 wait.as_secs_f64() * 1e3
@@ -198,6 +208,11 @@ fn breaking_change_lines(report: &DryRunReport) -> Vec<String> {
 /// The edited migration of a report, whether its statements or only their parameters differ.
 fn edit_of(report: &DryRunReport) -> Option<&EditedMigration> {
     report.edited_migration.as_ref().or(report.edited_parameters.as_ref())
+}
+
+/// Whether a report has an edit that stops this deployment.
+fn has_refused_edit(report: &DryRunReport, request: &DeployProject) -> bool {
+    report.edited_migration.is_some() || (report.edited_parameters.is_some() && request.strict_checks)
 }
 
 /// Says which migration was edited, removed or displaced after it ran, if one was, and what to do.
