@@ -57,11 +57,12 @@ impl Trial {
     /// Why the module's migrations do not continue those that the machines have run, unless the request allows that. A
     /// return to an earlier module is exempt, because it may undo an edit.
     pub(crate) fn diverged_migrations_message(&self, request: &DeployProject) -> Option<String> {
-        if self.request.returns || request.allow_edited_migrations {
+        if self.request.returns {
             return None;
         }
         let first = self.reports.first()?;
         if request.for_dev
+            && !request.allow_edited_migrations
             && let Some(newer_data) = describe_newer_data(first)
         {
             return Some(format!("{}: {newer_data}", list_names(&self.machines)));
@@ -212,7 +213,15 @@ fn edit_of(report: &DryRunReport) -> Option<&EditedMigration> {
 
 /// Whether a report has an edit that stops this deployment.
 fn has_refused_edit(report: &DryRunReport, request: &DeployProject) -> bool {
-    report.edited_migration.is_some() || (report.edited_parameters.is_some() && request.strict_checks)
+    let Some(edit) = edit_of(report) else { return false };
+    let counts = report.edited_migration.is_some() || request.strict_checks;
+    let may_be_allowed = match edit.kind() {
+        Kind::Unspecified => true,
+        // Earlier releases did not tell this from an edit, and so allowed it.
+        Kind::Displaced => !request.strict_checks,
+        Kind::Missing => false,
+    };
+    counts && !(may_be_allowed && request.allow_edited_migrations)
 }
 
 /// Says which migration was edited, removed or displaced after it ran, if one was, and what to do.

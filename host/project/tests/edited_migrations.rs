@@ -35,3 +35,14 @@ fn edited_parameters_stop_only_a_deployment_with_strict_checks() {
     let refusal = obstacles(report, &DeployProject { strict_checks: true, ..DeployProject::default() });
     assert!(refusal.starts_with("t/b: ") && refusal.contains("was edited after it ran"), "{refusal}");
 }
+
+#[test]
+fn allowing_edits_allows_no_missing_migration_and_with_strict_checks_no_displaced_one() {
+    let stops = |kind, strict_checks| {
+        let request = DeployProject { allow_edited_migrations: true, strict_checks, ..DeployProject::default() };
+        !obstacles(with_edited_migration(kind), &request).is_empty()
+    };
+    let kinds = [Kind::Unspecified, Kind::Displaced, Kind::Missing];
+    assert_eq!(kinds.map(|kind| stops(kind, false)), [false, false, true]);
+    assert_eq!(kinds.map(|kind| stops(kind, true)), [false, true, true]);
+}

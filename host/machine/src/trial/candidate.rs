@@ -149,7 +149,9 @@ pub(super) fn activate(
         // The report names the migrations instead of the table that records them.
         activation.schema_changes.retain(|change| change.name != MIGRATIONS_TABLE);
         activation.table_changes.remove(MIGRATIONS_TABLE);
-        activation.migrations = migration_names(machine.core().conn()?, &inspection.name, from_schema.unwrap_or(0));
+        let mut names = migration_names(machine.core().conn()?, &inspection.name);
+        names.retain(|number, _| *number > from_schema.unwrap_or(0));
+        activation.migrations = names.into_values().collect();
     }
     Ok(activation)
 }

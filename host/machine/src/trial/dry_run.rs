@@ -109,7 +109,7 @@ impl Trial<'_> {
         let edit = if candidate.returns {
             FirstEdit::default()
         } else {
-            let recorded = migration_names(machine.core().conn()?, &inspection.name, 0);
+            let recorded = migration_names(machine.core().conn()?, &inspection.name);
             self.find_edited_migration(candidate, &inspection, &recorded, &folder)?
         };
         let activation =
@@ -134,7 +134,7 @@ impl Trial<'_> {
         &self,
         candidate: &Candidate,
         inspection: &Inspection,
-        recorded: &[String],
+        recorded: &BTreeMap<u32, String>,
         folder: &TrialFolder,
     ) -> Result<FirstEdit, TrialError> {
         let is_earlier = |record: &ModuleRecord| {

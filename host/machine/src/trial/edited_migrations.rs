@@ -148,13 +148,14 @@ impl MigrationComparison<'_> {
         &self,
         candidate: &PreparedModule,
         schema: u32,
-        recorded: &[String],
+        recorded: &BTreeMap<u32, String>,
     ) -> Result<FirstEdit, TrialError> {
         let old = &self.active.prepared;
         let applied = self.active.record.schema;
         let (database, mut was) = self.trace_init(self.empty_database()?, old, None)?;
+        let active_names = was.names.clone();
         // A name that a migration has got after it ran may not be recorded yet. Then only its position counts.
-        for (_, name) in was.names.extract_if(.., |_, name| !recorded.contains(name)) {
+        for (_, name) in was.names.extract_if(.., |_, name| !recorded.values().any(|own| *own == *name)) {
             if let Some(database) = &database {
                 // The table is the module's own, so it may be missing or have any other form.
                 let _ =
@@ -170,8 +171,12 @@ impl MigrationComparison<'_> {
         };
         // What a new machine runs.
         let (_, mut is) = self.trace_init(self.empty_database()?, candidate, None)?;
+        // The active module may lack a recorded name too, because only deployments check this. After a rollback to a
+        // module from before the name, both modules know the migration by its position, and are compared below.
+        let is_named = |number: &u32| active_names.contains_key(number) || is.names.contains_key(number);
         if is.are_complete
-            && let Some((number, name)) = was.names.iter().find(|(_, name)| is.number_of(name).is_none())
+            && let Some((number, name)) =
+                recorded.range(..=applied).find(|(number, name)| is_named(number) && is.number_of(name).is_none())
         {
             let kind = Kind::Missing.into();
             let missing = EditedMigration { number: *number, name: name.clone(), kind, ..Default::default() };

@@ -1,6 +1,8 @@
 //! The tables that hold a module's data, as opposed to those in which SQLite, the host, the guest libraries and text
 //! indexes keep their own records.
 
+use std::collections::BTreeMap;
+
 use rusqlite::Connection;
 
 /// The table in which the guest libraries record the named migrations that have run.
@@ -40,13 +42,12 @@ pub(super) fn data_columns(conn: &Connection, table: &str) -> rusqlite::Result<V
     Ok(if is_of_text_index { Vec::new() } else { columns })
 }
 
-/// The recorded names of a module's migrations after the schema version `from_schema`, in the order in which they ran.
-pub(super) fn migration_names(conn: &Connection, module: &str, from_schema: u32) -> Vec<String> {
-    let read = || -> rusqlite::Result<Vec<String>> {
-        let mut select = conn.prepare(
-            "SELECT name FROM telegraft_migrations WHERE module = ?1 AND position > ?2 ORDER BY position -- _telegraft_",
-        )?;
-        select.query_map(rusqlite::params![module, from_schema], |row| row.get(0))?.collect()
+/// The recorded names of a module's migrations, by the schema versions to which they have led.
+pub(super) fn migration_names(conn: &Connection, module: &str) -> BTreeMap<u32, String> {
+    let read = || -> rusqlite::Result<BTreeMap<u32, String>> {
+        let mut select =
+            conn.prepare("SELECT position, name FROM telegraft_migrations WHERE module = ?1 -- _telegraft_")?;
+        select.query_map([module], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
     };
     // The table is the module's own, so it may be missing or have any other form.
     read().unwrap_or_default()

@@ -213,3 +213,23 @@ fn a_migration_whose_name_is_not_recorded_yet_must_keep_its_position() {
     let merged = with_migrations(&[CREATE, &named(2, "yoga", YOGA), &named(3, "massage", MASSAGE)]);
     assert_eq!(logged.dry_run(&merged).unwrap().edited_parameters.map(|one| one.kind()), Some(Kind::Displaced));
 }
+
+#[test]
+fn a_recorded_name_is_missed_although_the_active_module_lacks_it_too() {
+    let yoga = named(2, "yoga", YOGA);
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]));
+    logged.install(&with_migrations(&[CREATE, &yoga]));
+    let next = Probe { version: "next", ..with_migrations(&[CREATE, &yoga]) };
+    let missing = logged.dry_run(&next).unwrap().edited.unwrap();
+    assert_eq!((missing.kind(), &*missing.name), (Kind::Missing, "massage"));
+}
+
+#[test]
+fn a_module_from_before_a_name_can_get_a_correction() {
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]));
+    logged.install(&with_migrations(&[CREATE, MASSAGE]));
+    let run = logged.dry_run(&Probe { version: "next", ..with_migrations(&[CREATE, MASSAGE]) }).unwrap();
+    assert_eq!((run.edited, run.edited_parameters), (None, None));
+}
