@@ -55,13 +55,11 @@ impl Trial {
     }
 
     /// Why the module's migrations do not continue those that the machines have run, unless the request allows that. A
-    /// return to an earlier module is exempt, because it may undo an edit.
+    /// return to an earlier module may undo an edit, so for that, hosts report only a downgrade of the wrong migration.
     pub(crate) fn diverged_migrations_message(&self, request: &DeployProject) -> Option<String> {
-        if self.request.returns {
-            return None;
-        }
         let first = self.reports.first()?;
         if request.for_dev
+            && !self.request.returns
             && !request.allow_edited_migrations
             && let Some(newer_data) = describe_newer_data(first)
         {
@@ -219,7 +217,7 @@ fn has_refused_edit(report: &DryRunReport, request: &DeployProject) -> bool {
         Kind::Unspecified => true,
         // Earlier releases did not tell this from an edit, and so allowed it.
         Kind::Displaced => !request.strict_checks,
-        Kind::Missing => false,
+        Kind::Missing | Kind::Undone => false,
     };
     counts && !(may_be_allowed && request.allow_edited_migrations)
 }
@@ -241,6 +239,11 @@ pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
         ),
         Kind::Missing => format!(
             "{migration} has run, and this version does not have it. Merge the branch that has it, or restore its name"
+        ),
+        Kind::Undone => format!(
+            "{migration} would be undone, although this version needs it. A downgrade undoes what the machine has run \
+             last, and the machine has run its migrations in another order, as after a merge. Deploy the earlier code \
+             with the present list of migrations instead"
         ),
         Kind::Displaced => format!(
             "{migration} is new, but stands before one that has run, as after a merge. It would never run, and the other \

@@ -46,3 +46,10 @@ fn allowing_edits_allows_no_missing_migration_and_with_strict_checks_no_displace
     assert_eq!(kinds.map(|kind| stops(kind, false)), [false, false, true]);
     assert_eq!(kinds.map(|kind| stops(kind, true)), [false, true, true]);
 }
+
+#[test]
+fn a_downgrade_of_the_wrong_migration_always_stops_the_deployment() {
+    let request = DeployProject { allow_edited_migrations: true, ..DeployProject::default() };
+    let refusal = obstacles(with_edited_migration(Kind::Undone), &request);
+    assert!(refusal.starts_with("t/b: ") && refusal.contains("would be undone"), "{refusal}");
+}

@@ -42,7 +42,7 @@ pub struct DryRun {
     pub copy_time: Duration,
     /// How long the module was inspected, which is mostly compilation. Almost nothing if it was compiled before.
     pub compile_time: Duration,
-    /// A migration of the active module that differs in this one.
+    /// A migration of the active module that differs in this one, or one of this module that the return to it undoes.
     pub edited: Option<EditedMigration>,
     /// The same, if its statements differ only in their parameters.
     pub edited_parameters: Option<EditedMigration>,
@@ -106,12 +106,8 @@ impl Trial<'_> {
         let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = started_at.elapsed();
         check_not_stopped(self.stop)?;
-        let edit = if candidate.returns {
-            FirstEdit::default()
-        } else {
-            let recorded = migration_names(machine.core().conn()?, &inspection.name);
-            self.find_edited_migration(candidate, &inspection, &recorded, &folder)?
-        };
+        let recorded = migration_names(machine.core().conn()?, &inspection.name);
+        let edit = self.find_edited_migration(candidate, &inspection, &recorded, &folder)?;
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
@@ -128,8 +124,8 @@ impl Trial<'_> {
         })
     }
 
-    /// The first migration of the active module that the candidate has changed. There is none if the candidate is not a
-    /// later version of the active module. The machine has `recorded` these names of migrations.
+    /// The first migration of the active module that a later version has changed, or that a return to an earlier version
+    /// wrongly undoes. The machine has `recorded` these names of migrations.
     fn find_edited_migration(
         &self,
         candidate: &Candidate,
@@ -137,15 +133,21 @@ impl Trial<'_> {
         recorded: &BTreeMap<u32, String>,
         folder: &TrialFolder,
     ) -> Result<FirstEdit, TrialError> {
-        let is_earlier = |record: &ModuleRecord| {
-            record.name == inspection.name && record.schema <= inspection.schema && record.digest != inspection.digest
+        let is_comparable = |record: &ModuleRecord| {
+            let lowers_schema = inspection.schema < record.schema;
+            record.name == inspection.name && record.digest != inspection.digest && lowers_schema == candidate.returns
         };
-        let Some(active) = self.live.active().filter(|active| is_earlier(&active.record)) else {
+        let Some(active) = self.live.active().filter(|active| is_comparable(&active.record)) else {
             return Ok(FirstEdit::default());
         };
         let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
-        MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop }
-            .first_edited(&prepared, inspection.schema, recorded)
+        let comparison =
+            MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop };
+        if candidate.returns {
+            let migration = comparison.first_undone(&prepared, inspection.schema, recorded)?;
+            return Ok(FirstEdit { migration, parameters: None });
+        }
+        comparison.first_edited(&prepared, inspection.schema, recorded)
     }
 }
 

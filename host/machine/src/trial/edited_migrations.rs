@@ -89,6 +89,17 @@ impl Statements {
         self.names.iter().find(|(_, own)| *own == name).map(|(number, _)| *number)
     }
 
+    /// The statements of the named migration with this number, without those that keep track of backfills.
+    fn of_migration(&self, number: u32) -> impl Iterator<Item = &Statement> {
+        self.list.iter().filter(move |statement| statement.migration == Some(number) && !statement.is_of_backfill())
+    }
+
+    /// Whether the migrations without a name have all statements of the migration `number` of `other`.
+    fn has_unnamed_copy(&self, other: &Self, number: u32) -> bool {
+        let has = |statement: &Statement| self.list.iter().any(|own| own.migration.is_none() && own.repeats(statement));
+        other.of_migration(number).next().is_some() && other.of_migration(number).all(has)
+    }
+
     /// Numbers and sorts the named migrations as a machine does that has run `old`, up to the schema version `applied`.
     /// Returns whether their order has changed.
     fn sort_after(&mut self, old: &Self, applied: u32) -> bool {
@@ -226,6 +237,39 @@ impl MigrationComparison<'_> {
             Some(_) => FirstEdit { migration: edited, parameters: None },
             None => FirstEdit { migration: None, parameters: edited },
         })
+    }
+
+    /// A migration of `target` that the active module's downgrade to the version `schema` undoes. A downgrade is told
+    /// only that number, and undoes what the machine has run last. After a merge, that may be part of `target`.
+    ///
+    /// The machine has `recorded` these names before the downgrade.
+    pub fn first_undone(
+        &self,
+        target: &PreparedModule,
+        schema: u32,
+        recorded: &BTreeMap<u32, String>,
+    ) -> Result<Option<EditedMigration>, TrialError> {
+        // Without names, all machines have run the same migrations up to that version.
+        if recorded.range(..=schema).next().is_none() {
+            return Ok(None);
+        }
+        let (_, active) = self.trace_init(self.empty_database()?, &self.active.prepared, None)?;
+        let (_, wanted) = self.trace_init(self.empty_database()?, target, None)?;
+        // The target may have a migration from before that got its name.
+        let is_wanted = |name: &str| {
+            wanted.number_of(name).is_some()
+                || active.number_of(name).is_some_and(|number| wanted.has_unnamed_copy(&active, number))
+        };
+        if recorded.range(..=schema).all(|(_, name)| is_wanted(name)) {
+            return Ok(None);
+        }
+        let undone = recorded.iter().find(|(number, name)| **number > schema && is_wanted(name));
+        Ok(undone.map(|(number, name)| EditedMigration {
+            number: *number,
+            name: name.clone(),
+            kind: Kind::Undone.into(),
+            ..EditedMigration::default()
+        }))
     }
 
     /// The number of the migration that has the statement at `place`, among `all` statements of the module's `init`

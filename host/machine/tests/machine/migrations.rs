@@ -2,12 +2,12 @@
 
 use std::fmt::Write as _;
 
-use telegraft_machine::trial::DryRun;
+use telegraft_machine::trial::{Candidate, DryRun};
 use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
 
 use crate::{
     probe::{PROBE, Probe, call},
-    trial::LoggedRig,
+    trial::{LoggedRig, candidate, dry_run},
 };
 
 /// Where the probe's memory is free for a text, and for the parameters of a statement.
@@ -232,4 +232,29 @@ fn a_module_from_before_a_name_can_get_a_correction() {
     logged.install(&with_migrations(&[CREATE, MASSAGE]));
     let run = logged.dry_run(&Probe { version: "next", ..with_migrations(&[CREATE, MASSAGE]) }).unwrap();
     assert_eq!((run.edited, run.edited_parameters), (None, None));
+}
+
+/// The migration that a return to `target` wrongly undoes, on a machine that was created with the migrations `active`.
+fn undone_by_return(active: &[&str], target: &[&str]) -> Option<String> {
+    let mut logged = LoggedRig::empty();
+    logged.install(&Probe {
+        downgrade: "DELETE FROM telegraft_migrations WHERE position > 2",
+        ..with_migrations(active)
+    });
+    let run = dry_run(&logged.rig, &Candidate { returns: true, ..candidate(&with_migrations(target)) }).unwrap();
+    assert_eq!(run.activation.refused, None);
+    run.edited.inspect(|edit| assert_eq!(edit.kind(), Kind::Undone)).map(|edit| edit.name)
+}
+
+#[test]
+fn a_return_must_not_undo_a_migration_that_its_target_has() {
+    let yoga = named(2, "yoga", YOGA);
+    let merged = [CREATE, &yoga, &named(3, "massage", MASSAGE)];
+    assert_eq!(undone_by_return(&merged, &[CREATE, &named(2, "massage", MASSAGE)]).as_deref(), Some("massage"));
+    assert_eq!(undone_by_return(&merged, &[CREATE, MASSAGE]).as_deref(), Some("massage"));
+    assert_eq!(undone_by_return(&merged, &[CREATE, &yoga]), None);
+    assert_eq!(undone_by_return(&merged, &[CREATE, YOGA]), None);
+    // A return may undo an edit, and a later migration may repeat a statement.
+    assert_eq!(undone_by_return(&merged, &[CREATE, "DELETE FROM services"]), None);
+    assert_eq!(undone_by_return(&[CREATE, &yoga, &named(3, "again", YOGA)], &[CREATE, YOGA]), None);
 }

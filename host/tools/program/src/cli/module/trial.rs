@@ -325,6 +325,7 @@ fn edit_json(edit: &EditedMigration) -> Value {
         Kind::Unspecified => "edited",
         Kind::Missing => "missing",
         Kind::Displaced => "displaced",
+        Kind::Undone => "undone",
     };
     json!({ "number": edit.number, "name": edit.name, "kind": kind, "was": edit.was, "is": edit.is })
 }
