@@ -52,7 +52,20 @@ struct ColumnSummary {
     /// The sum of the values' hashes.
     fingerprint: u64,
     first_hash: Option<u64>,
+    first_text: String,
     has_distinct_values: bool,
+    /// The SQL of the default value. Only set for a new column.
+    default: Option<String>,
+}
+
+/// A value without its type, which the affinity of a column may change. `None` for NULL.
+fn plain_text(value: ValueRef<'_>) -> Option<String> {
+    match value {
+        ValueRef::Null => None,
+        ValueRef::Integer(integer) => Some(integer.to_string()),
+        ValueRef::Real(real) => Some(real.to_string()),
+        ValueRef::Text(bytes) | ValueRef::Blob(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
+    }
 }
 
 impl ColumnSummary {
@@ -65,6 +78,9 @@ impl ColumnSummary {
             ValueRef::Text(bytes) | ValueRef::Blob(bytes) => bytes.hash(&mut hasher),
         }
         let hash = hasher.finish();
+        if self.value_count == 0 {
+            self.first_text = plain_text(value).unwrap_or_default();
+        }
         self.value_count += 1;
         self.fingerprint = self.fingerprint.wrapping_add(hash);
         self.has_distinct_values |= *self.first_hash.get_or_insert(hash) != hash;
@@ -74,12 +90,16 @@ impl ColumnSummary {
         self.value_count > 0 && self.value_count == other.value_count && self.fingerprint == other.fingerprint
     }
 
-    /// How many of its values are missing in the column that has taken its place, apart from those of lost rows. The
-    /// values themselves may differ, because a migration may convert them.
-    fn values_missing_in(&self, successor: &Self, lost_rows: u64) -> u64 {
-        // A column that was left out of the copy has its default in every row.
-        let is_reset = self.has_distinct_values && !successor.has_distinct_values && lost_rows == 0;
-        if is_reset { self.value_count } else { self.value_count.saturating_sub(successor.value_count + lost_rows) }
+    /// Whether it has one distinct value, and that may be its default. A default that is no literal may have any value.
+    fn may_have_only_default(&self) -> bool {
+        let Some(default) = &self.default else { return false };
+        let quoted = default.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+        let text = quoted.map_or_else(|| default.clone(), |quoted| quoted.replace("''", "'"));
+        let number = |text: &str| text.parse::<f64>().ok().map(f64::to_bits);
+        let is_literal = quoted.is_some() || number(&text).is_some();
+        let is_equal =
+            text == self.first_text || (number(&text).is_some() && number(&text) == number(&self.first_text));
+        self.value_count > 0 && !self.has_distinct_values && (is_equal || !is_literal)
     }
 }
 
@@ -123,7 +143,10 @@ fn summarize_additions(after: &Connection, old_tables: &[TableLineage]) -> rusql
             columns.retain(|column| !old_table.columns.iter().any(|old| old.is_now(&column.name)));
         }
         if !columns.is_empty() {
-            let summary = TableSummary::read(after, &name, columns.iter().map(|column| &column.name))?;
+            let mut summary = TableSummary::read(after, &name, columns.iter().map(|column| &column.name))?;
+            for (values, column) in summary.columns.iter_mut().zip(columns) {
+                values.default = column.default;
+            }
             additions.push(Addition { summary, is_new_table: old_table.is_none() });
         }
     }
@@ -145,9 +168,10 @@ fn losses_of_dropped_table(
     let lost_rows = old.row_count.saturating_sub(successors.iter().map(|new| new.row_count).max().unwrap_or(0));
     let mut losses = Vec::from_iter(loss(table, "", lost_rows));
     if lost_rows < old.row_count {
-        let comparison = ColumnComparison { table, successors, additions, lost_rows };
-        losses
-            .extend(table.columns.iter().zip(&old.columns).filter_map(|(name, values)| comparison.loss(name, values)));
+        let comparison = ColumnComparison { before, table, successors, additions, lost_rows };
+        for (name, values) in table.columns.iter().zip(&old.columns) {
+            losses.extend(comparison.loss(name, values)?);
+        }
     }
     Ok(losses)
 }
@@ -164,8 +188,10 @@ fn losses_of_remaining_table(
     if !dropped.is_empty() {
         let old = TableSummary::read(before, &table.name.original, dropped.iter().map(|column| &column.original))?;
         let successors = additions.iter().map(|addition| &addition.summary).filter(|new| table.name.is_now(&new.name));
-        let comparison = ColumnComparison { table, successors: successors.collect(), additions, lost_rows };
-        losses.extend(dropped.iter().zip(&old.columns).filter_map(|(name, values)| comparison.loss(name, values)));
+        let comparison = ColumnComparison { before, table, successors: successors.collect(), additions, lost_rows };
+        for (name, values) in dropped.into_iter().zip(&old.columns) {
+            losses.extend(comparison.loss(name, values)?);
+        }
     }
     Ok(losses)
 }
@@ -181,6 +207,7 @@ fn count_rows_up_to(conn: &Connection, table: &str, limit: u64) -> rusqlite::Res
 
 /// Looks for the values of a table's dropped columns.
 struct ColumnComparison<'a> {
+    before: &'a Connection,
     table: &'a TableLineage,
     /// The tables in which a new column of the same name takes the place of a dropped one.
     successors: Vec<&'a TableSummary>,
@@ -189,18 +216,47 @@ struct ColumnComparison<'a> {
 }
 
 impl ColumnComparison<'_> {
-    fn loss(&self, name: &NameHistory, values: &ColumnSummary) -> Option<DataLoss> {
+    fn loss(&self, name: &NameHistory, values: &ColumnSummary) -> rusqlite::Result<Option<DataLoss>> {
         // Two columns may have the same values in other rows, so the successor of one is no copy of the other.
         let succeeds_another = |new: &ColumnSummary| {
             !name.was_named(&new.name) && self.table.columns.iter().any(|other| other.was_named(&new.name))
         };
         let mut new_columns = self.additions.iter().flat_map(|addition| &addition.summary.columns);
         if new_columns.any(|new| new.is_copy_of(values) && !succeeds_another(new)) {
-            return None;
+            return Ok(None);
         }
         let namesakes = self.successors.iter().flat_map(|table| &table.columns).filter(|new| name.was_named(&new.name));
-        let missing = namesakes.map(|new| values.values_missing_in(new, self.lost_rows)).min();
-        loss(self.table, &name.original, missing.unwrap_or(values.value_count))
+        let mut missing = values.value_count;
+        for successor in namesakes {
+            missing = missing.min(self.count_missing_values(values, successor)?);
+        }
+        Ok(loss(self.table, &name.original, missing))
+    }
+
+    /// How many `values` are missing in the column that has taken their place, apart from those of lost rows. The values
+    /// themselves may differ, because a migration may convert them.
+    fn count_missing_values(&self, values: &ColumnSummary, successor: &ColumnSummary) -> rusqlite::Result<u64> {
+        if values.has_distinct_values && !successor.has_distinct_values && self.lost_rows == 0 {
+            return Ok(values.value_count);
+        }
+        let mut missing = values.value_count.saturating_sub(successor.value_count);
+        // A column that was left out of the copy has its default in every row.
+        if successor.may_have_only_default() {
+            missing = missing.max(self.count_other_values(&values.name, &successor.first_text)?);
+        }
+        Ok(missing.saturating_sub(self.lost_rows))
+    }
+
+    /// The number of values that a column had before the migration, other than NULL and this one.
+    fn count_other_values(&self, column: &str, text: &str) -> rusqlite::Result<u64> {
+        let table = quote(&self.table.name.original);
+        let mut select = self.before.prepare(&format!("SELECT {} FROM main.{table} -- _telegraft_", quote(column)))?;
+        let mut rows = select.query([])?;
+        let mut count = 0;
+        while let Some(row) = rows.next()? {
+            count += u64::from(plain_text(row.get_ref(0)?).is_some_and(|own| own != text));
+        }
+        Ok(count)
     }
 }
 

@@ -16,6 +16,8 @@ pub(super) struct Column {
     pub name: String,
     /// Its position among all columns of the table, from 0.
     pub position: usize,
+    /// The SQL of its default value.
+    pub default: Option<String>,
 }
 
 /// The names of all tables, including those that hold none of the module's data.
@@ -32,10 +34,12 @@ pub(super) fn data_columns(conn: &Connection, table: &str) -> rusqlite::Result<V
         return Ok(Vec::new());
     }
     let mut select = conn.prepare(
-        "SELECT c.name, c.cid FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c \
+        "SELECT c.name, c.cid, c.dflt_value FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c \
          WHERE t.type = 'table' AND t.name = ?1 COLLATE NOCASE AND c.hidden = 0 ORDER BY c.cid -- _telegraft_",
     )?;
-    let read = |row: &rusqlite::Row<'_>| Ok(Column { name: row.get(0)?, position: row.get::<_, u16>(1)?.into() });
+    let read = |row: &rusqlite::Row<'_>| {
+        Ok(Column { name: row.get(0)?, position: row.get::<_, u16>(1)?.into(), default: row.get(2)? })
+    };
     let columns: Vec<Column> = select.query_map([table], read)?.collect::<Result<_, _>>()?;
     let is_of_text_index = (table.ends_with("_rows") || table.ends_with("_words"))
         && columns.iter().any(|column| column.name == "text_row");

@@ -117,6 +117,37 @@ fn a_dry_run_counts_the_rows_and_values_that_a_migration_loses() {
 }
 
 #[test]
+fn a_column_that_is_reset_to_its_default_is_lost_although_it_had_one_distinct_value() {
+    let mut logged = bookings();
+    logged.one(call("execute", "UPDATE bookings SET minutes = 30, note = 'EUR'")).unwrap();
+    let without_minutes = "(id, room, note) SELECT id, room, note FROM bookings";
+    let without_note = "(id, room, minutes) SELECT id, room, minutes FROM bookings";
+    for (columns, copy, expected) in [
+        ("room, minutes DEFAULT 0, note", without_minutes, "10 bookings minutes"),
+        ("room, minutes REAL DEFAULT '0.0', note", without_minutes, "10 bookings minutes"),
+        ("room, minutes DEFAULT (2 * 30), note", without_minutes, "10 bookings minutes"),
+        ("room, minutes, note DEFAULT ''", without_note, "10 bookings note"),
+        ("room, minutes REAL DEFAULT 30, note", without_minutes, ""),
+        ("room, minutes DEFAULT 0, note DEFAULT ''", "SELECT id, room, minutes * 60, lower(note) FROM bookings", ""),
+    ] {
+        assert_eq!(losses(&logged, &replacement(columns, copy)), expected, "{columns}");
+    }
+}
+
+#[test]
+fn lost_rows_do_not_hide_a_column_that_is_reset_to_its_default() {
+    let logged = bookings();
+    let wiping = replacement(
+        "room, minutes DEFAULT 0, note",
+        "(id, room, note) SELECT id, room, note FROM bookings WHERE id < 8",
+    );
+    assert_eq!(losses(&logged, &wiping), "3 bookings, 7 bookings minutes");
+    let one_room =
+        replacement("room DEFAULT 71, minutes, note", "SELECT id, room, minutes, note FROM bookings WHERE room = 71");
+    assert_eq!(losses(&logged, &one_room), "5 bookings");
+}
+
+#[test]
 fn renames_copies_and_empty_columns_are_no_loss() {
     let logged = bookings();
     for migration in [
