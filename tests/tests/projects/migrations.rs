@@ -6,9 +6,11 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use telegraft_modules::TELLER;
 use telegraft_tests::{
+    cluster::{Cluster, Plan},
+    command::at,
     dev::{Dev, DevPorts},
     polling::PATIENCE,
-    probe::{PROBE, Probe},
+    probe::{PROBE, Probe, RUN, write},
 };
 
 use super::Desk;
@@ -104,6 +106,34 @@ async fn a_rehearsal_fails_for_other_rows_only_if_it_is_strict_and_they_are_not_
     fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nchecks = 'strict'")?;
     expect("bad.wasm --json", 1, &["effect_differences", "balance = -5"]).await?;
     desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_strict_rehearsal_fails_if_a_write_changes_too_many_rows_to_compare_them() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let host = cluster.client(1)?.clone();
+    let columns: Vec<_> = (0..100).map(|number| format!("c{number}")).collect();
+    let wide = Probe { init: format!("CREATE TABLE wide ({})", columns.join(", ")).leak(), ..PROBE };
+    let module = wide.build()?;
+    cluster.install(&module).await?;
+    let file = tempfile::NamedTempFile::new()?;
+    fs::write(&file, module)?;
+    let path = file.path().to_string_lossy();
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 8000) INSERT INTO wide (c0) SELECT i FROM n";
+    for sql in [fill, fill, fill, "DELETE FROM wide WHERE c0 > 0"] {
+        write(&host, RUN, sql).await?;
+    }
+    for (flags, code, words) in [
+        ("", 0, "warning: the rows of 1 write are too many to compare"),
+        ("--strict", 1, "add --accept large-writes"),
+        ("--accept large-writes", 0, "passed, but the rows of large writes were not compared"),
+    ] {
+        let mut arguments = vec!["module", "rehearse", &*path, "--last", "1"];
+        arguments.extend(flags.split_whitespace());
+        let ran = at(&host, &arguments).await?;
+        ensure!(ran.code == code && ran.stdout.contains(words), "{flags}: {ran:?}");
+    }
+    cluster.passed()
 }
 
 /// Lets `dev --start-over` follow a branch with fewer migrations, and checks which machines it has `emptied`. Returns its

@@ -34,7 +34,7 @@ pub(super) struct EffectComparison {
     tables: Vec<TableLineage>,
     /// One for each table and each other kind of effect, the earliest first.
     pub differences: Vec<EffectDifference>,
-    /// Number of entries that have changed too many rows to compare them.
+    /// Number of entries in which both sides have changed too many rows to compare them.
     pub oversized_entries: u64,
 }
 
@@ -57,9 +57,12 @@ impl EffectComparison {
         old: EntryEffects<'_>,
         new: EntryEffects<'_>,
     ) -> Result<(), MachineFault> {
-        let tables = if old.journal.lacks_rows || new.journal.lacks_rows {
+        let tables = if old.journal.lacks_rows && new.journal.lacks_rows {
             self.oversized_entries += 1;
             Vec::new()
+        } else if old.journal.lacks_rows || new.journal.lacks_rows {
+            let example = Example { before: describe_row_count(old.journal), after: describe_row_count(new.journal) };
+            vec![(String::new(), example)]
         } else {
             self.differing_tables(old, new).map_err(|error| fault("cannot read the columns of a table", error))?
         };
@@ -148,6 +151,14 @@ impl EffectComparison {
         let after = new_rows.change_missing_in(&old_rows, before.as_ref().map(|change| change.row));
         let describe = |change: Option<RowChange<'_>>| change.map_or(NO_EFFECT.to_owned(), |one| one.describe(&shared));
         Ok(Some(Example { before: describe(before), after: describe(after) }))
+    }
+}
+
+fn describe_row_count(journal: &Journal) -> String {
+    match journal.rows.len() {
+        _ if journal.lacks_rows => "changes too many rows to compare them".to_owned(),
+        1 => "changes 1 row".to_owned(),
+        count => format!("changes {count} rows"),
     }
 }
 

@@ -104,6 +104,8 @@ pub struct Rehearsal {
     pub differing: u64,
     /// The tables and the other kinds of effects in which the modules differ.
     pub effect_differences: Vec<EffectDifference>,
+    /// Number of entries in which both modules change too many rows to compare them.
+    pub oversized_entries: u64,
     /// The cost of the calls to the modules of the log.
     pub cost_before: ReplayCost,
     /// The cost of the calls to the candidate.
@@ -162,6 +164,7 @@ impl Trial<'_> {
             last_index: window.last,
             differing: 0,
             effect_differences: Vec::new(),
+            oversized_entries: 0,
             cost_before: ReplayCost::default(),
             cost_after: ReplayCost::default(),
             notes: Vec::new(),
@@ -186,10 +189,7 @@ impl Trial<'_> {
         report.cost_before = both.before;
         report.cost_after = both.after;
         report.effect_differences = both.effects.differences;
-        if both.effects.oversized_entries > 0 {
-            let count = both.effects.oversized_entries;
-            report.notes.push(format!("entries that change too many rows to compare these: {count}"));
-        }
+        report.oversized_entries = both.effects.oversized_entries;
         if both.left_out > 0 {
             let were = if both.left_out == 1 {
                 "1 entry among them was"

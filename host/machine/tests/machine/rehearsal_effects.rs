@@ -74,6 +74,26 @@ fn values_that_land_in_swapped_columns_are_a_difference() {
     );
 }
 
+#[test]
+fn too_many_rows_on_one_side_are_a_difference_and_on_both_sides_are_counted() {
+    let columns: Vec<_> = (0..100).map(|number| format!("c{number}")).collect();
+    let schema = format!("CREATE TABLE wide ({})", columns.join(", "));
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[&schema]));
+    let fill = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 8000) INSERT INTO wide (c0) SELECT i FROM n";
+    for sql in [fill, fill, fill, "DELETE FROM wide WHERE c0 > 0"] {
+        logged.one(call("execute", sql)).unwrap();
+    }
+    let rehearse = |migration: &str| logged.rehearse(&with_migrations(&[&schema, migration]), 1).unwrap().0;
+
+    let one_side = rehearse("DELETE FROM wide WHERE rowid > 1");
+    assert_eq!(summary(&one_side), ["rows  x1: changes too many rows to compare them / changes 1 row"]);
+    assert_eq!(one_side.oversized_entries, 0);
+    let both_sides = rehearse("CREATE TABLE other (k)");
+    assert_eq!(summary(&both_sides), [""; 0]);
+    assert_eq!(both_sides.oversized_entries, 1);
+}
+
 /// A module in which one text is replaced by another of the same length.
 fn patched(module: &[u8], from: &str, to: &str) -> &'static [u8] {
     let start = module.windows(from.len()).position(|window| window == from.as_bytes()).unwrap();

@@ -137,7 +137,10 @@ fn rehearsal_report(report: Rehearsal) -> RehearsalReport {
         module_before: Some(module_info(&report.before, true)),
         service_before: report.service_before.into(),
         notes: report.notes,
-        effects: Some(ComparedEffects { differences: report.effect_differences }),
+        effects: Some(ComparedEffects {
+            differences: report.effect_differences,
+            oversized_entries: report.oversized_entries,
+        }),
     }
 }
 

@@ -10,20 +10,31 @@ use telegraft_cli_base::{
 use telegraft_proto::v1::{EffectDifference, RehearsalReport};
 
 const REPLIES: &str = "replies";
+/// The rows of writes that change too many to compare them.
+const LARGE_WRITES: &str = "large-writes";
 const TABLE_PREFIX: &str = "table:";
 
 /// Checks a value of `--accept`.
 pub fn parse_subject(text: &str) -> Result<String, String> {
     let is_table = text.strip_prefix(TABLE_PREFIX).is_some_and(|table| !table.is_empty());
-    if is_table || [REPLIES, "events", "alarms", "calls", "files"].contains(&text) {
+    if is_table || [REPLIES, LARGE_WRITES, "events", "alarms", "calls", "files"].contains(&text) {
         return Ok(text.to_owned());
     }
-    Err("write table:NAME, events, alarms, calls, files or replies".to_owned())
+    Err("write table:NAME, events, alarms, calls, files, replies or large-writes".to_owned())
 }
 
 /// The value of `--accept` that accepts a difference.
 fn subject_of(difference: &EffectDifference) -> String {
-    if difference.table.is_empty() { difference.kind.clone() } else { format!("{TABLE_PREFIX}{}", difference.table) }
+    match difference.table.as_str() {
+        "" if difference.kind == "rows" => LARGE_WRITES.to_owned(),
+        "" => difference.kind.clone(),
+        table => format!("{TABLE_PREFIX}{table}"),
+    }
+}
+
+/// The number of writes whose rows were not compared.
+pub fn uncompared_writes(report: &RehearsalReport) -> u64 {
+    report.effects.as_ref().map_or(0, |effects| effects.oversized_entries)
 }
 
 fn effect_differences(report: &RehearsalReport) -> &[EffectDifference] {
@@ -35,6 +46,8 @@ fn effect_differences(report: &RehearsalReport) -> &[EffectDifference] {
 pub struct Expectations {
     /// Whether other effects than replies must be equal too. Earlier releases compared only replies.
     pub is_strict: bool,
+    /// Whether a host that compares only replies makes it fail.
+    pub requires_effects: bool,
     /// The values of `--accept`.
     pub accepted: Vec<String>,
 }
@@ -48,12 +61,25 @@ impl Expectations {
         effect_differences(report).iter().map(subject_of).filter(|subject| !self.accepts(subject)).collect()
     }
 
+    /// What was not compared although it should have been, with the way out.
+    fn describe_gap(&self, report: &RehearsalReport) -> Option<String> {
+        if report.effects.is_none() && self.requires_effects {
+            return Some("this host compares only replies: upgrade it to compare rows and other effects".to_owned());
+        }
+        let count = uncompared_writes(report);
+        (count > 0 && !self.accepts(LARGE_WRITES)).then(|| {
+            let writes = counted(count, "write");
+            format!("the rows of {writes} are too many to compare. To do without, add --accept {LARGE_WRITES}")
+        })
+    }
+
     /// Whether the module is safe to activate: the activation would succeed, at least one write was replayed, and each
-    /// difference that counts is accepted.
+    /// difference or gap that counts is accepted.
     pub fn are_met(&self, report: &RehearsalReport) -> bool {
         let would_activate = report.activation.as_ref().is_some_and(|activation| activation.refused.is_empty());
         let replies_pass = report.differing == 0 || self.accepts(REPLIES);
-        let effects_pass = !self.is_strict || self.unaccepted_effects(report).is_empty();
+        let effects_pass =
+            !self.is_strict || (self.unaccepted_effects(report).is_empty() && self.describe_gap(report).is_none());
         would_activate && report.commands > 0 && replies_pass && effects_pass
     }
 
@@ -91,10 +117,13 @@ impl Expectations {
         if report.differing > 0 && !self.accepts(REPLIES) {
             unaccepted.push(REPLIES.to_owned());
         }
+        let gap = self.describe_gap(report);
         output.line("");
-        if unaccepted.is_empty() {
+        if unaccepted.is_empty() && gap.is_none() {
             let text = if report.effects.is_none() {
                 "passed, but this host compares only replies: upgrade it to compare rows and other effects"
+            } else if uncompared_writes(report) > 0 {
+                "passed, but the rows of large writes were not compared"
             } else if report.differing == 0 && effect_differences(report).is_empty() {
                 "passed: replies, rows, events, alarms, calls and files are the same"
             } else {
@@ -105,14 +134,33 @@ impl Expectations {
         }
         let is_only_warning = self.are_met(report);
         let label = if is_only_warning { "warning" } else { "failed" };
-        output.print(
-            &output.verdict(&one_line(&format!("{label}: the modules differ in {}", unaccepted.join(", "))), false),
-        );
-        let flags: Vec<_> =
-            unaccepted.iter().map(|subject| format!("--accept {}", quoted(Path::new(subject)))).collect();
-        output.line(&format!("  if that is intended, add {}", one_line(&flags.join(" "))));
+        if let Some(gap) = gap {
+            output.print(&output.verdict(&format!("{label}: {gap}"), false));
+        }
+        if !unaccepted.is_empty() {
+            let text = format!("{label}: the modules differ in {}", unaccepted.join(", "));
+            output.print(&output.verdict(&one_line(&text), false));
+            let flags: Vec<_> =
+                unaccepted.iter().map(|subject| format!("--accept {}", quoted(Path::new(subject)))).collect();
+            output.line(&format!("  if that is intended, add {}", one_line(&flags.join(" "))));
+        }
         if is_only_warning {
             output.line("  --strict, or `checks = \"strict\"` in telegraft.toml, makes this a failure");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::v1::DryRunReport;
+
+    use super::*;
+
+    #[test]
+    fn a_host_that_compares_only_replies_fails_a_rehearsal_that_asks_for_more() {
+        let report = RehearsalReport { activation: Some(DryRunReport::default()), commands: 1, ..Default::default() };
+        let of_project = Expectations { is_strict: true, ..Expectations::default() };
+        assert!(of_project.are_met(&report));
+        assert!(!Expectations { requires_effects: true, ..of_project }.are_met(&report));
     }
 }

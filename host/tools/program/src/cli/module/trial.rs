@@ -27,7 +27,7 @@ use telegraft_proto::v1::{
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
-use super::rehearsal_verdict::{Expectations, parse_subject};
+use super::rehearsal_verdict::{Expectations, parse_subject, uncompared_writes};
 use crate::cli::{call::to_hex, project::file::has_strict_checks};
 
 /// Default deadline of a dry run: compiling a large module, and migrating a large state, can each take minutes.
@@ -55,7 +55,8 @@ pub struct RehearseArgs {
     /// `checks = "strict"`]
     #[arg(long)]
     strict: bool,
-    /// Like --strict, but accept the differences in table:NAME, events, alarms, calls, files or replies. May be repeated
+    /// Like --strict, but accept the differences in table:NAME, events, alarms, calls, files, replies or large-writes.
+    /// May be repeated
     #[arg(long, value_name = "WHAT", value_parser = parse_subject)]
     accept: Vec<String>,
 }
@@ -94,8 +95,9 @@ pub async fn rehearse(
     args: &RehearseArgs,
     output: Output,
 ) -> Result<(), Failure> {
-    let is_strict = args.strict || !args.accept.is_empty() || has_strict_checks(&args.file)?;
-    let expectations = Expectations { is_strict, accepted: args.accept.clone() };
+    let requires_effects = args.strict || !args.accept.is_empty();
+    let is_strict = requires_effects || has_strict_checks(&args.file)?;
+    let expectations = Expectations { is_strict, requires_effects, accepted: args.accept.clone() };
     let machine = connection.machine.clone();
     let reuse = args.reuse;
     let last = args.last;
@@ -470,6 +472,7 @@ fn rehearsal_json(rehearsal: &Rehearsal, sides: &ComparedModules, expectations: 
         "before": { "module": report.module_before.as_ref().map(info_json), "modules": modules, "cost": cost(&report.before) },
         "after": { "activation": report.activation.as_ref().map(dry_run_json), "cost": cost(&report.after) },
         "differences": answers, "effect_differences": expectations.effects_json(report),
+        "uncompared_writes": uncompared_writes(report),
     })
 }
 
