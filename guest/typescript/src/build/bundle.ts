@@ -124,12 +124,22 @@ function withoutLibrary({ code, files }: RawBundle): string {
   return parts.join("");
 }
 
+/** A project of an earlier release lacks the zones. It must still build, because a package that names them may be used only in UTC. */
+async function canAddZones(): Promise<boolean> {
+  const { hasZoneData } = await import("../native/zone-table.js");
+  if (hasZoneData()) {
+    return true;
+  }
+  console.error("warning: a named time zone will fail the call, because the project lacks their rules: npm install --save-dev moment-timezone");
+  return false;
+}
+
 /** The files of the engine for the large globals that a bundle names. */
-function optionalGlobals(bundled: RawBundle): string[] {
+async function optionalGlobals(bundled: RawBundle): Promise<string[]> {
   const globals = /\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code) ? ["url"] : [];
   const code = withoutLibrary(bundled);
   if (/\b(DateTimeFormat|supportedValuesOf)\b|\.toLocale(Date|Time)?String\b/.test(code)) {
-    globals.push("dates", ...(/\btimeZone\b/.test(code) ? ["zones"] : []));
+    globals.push("dates", ...(/\btimeZone\b/.test(code) && (await canAddZones()) ? ["zones"] : []));
   }
   return globals;
 }
@@ -138,7 +148,7 @@ function optionalGlobals(bundled: RawBundle): string[] {
 export async function bundle(main: string): Promise<Bundle> {
   let bundled = await bundleWith(main, ["globals"]);
   const { imports } = bundled;
-  const additions = [...optionalGlobals(bundled), ...imports];
+  const additions = [...(await optionalGlobals(bundled)), ...imports];
   if (additions.length > 0) {
     bundled = await bundleWith(main, ["globals", ...additions]);
   }

@@ -4,12 +4,12 @@ import process from "node:process";
 
 import { Formatter, setDateFormats } from "../engine/intl/format.js";
 import type { Locales } from "../engine/intl/options.js";
-import { ZoneDatabase, useZones } from "../engine/intl/zones.js";
+import { ZoneDatabase, refuseZones, useZones } from "../engine/intl/zones.js";
 import { INSTEAD, caughtWarning, setRefusals } from "../engine/refusals.js";
 import { isInCall } from "../entry.js";
 import { forget, unreported } from "../failure.js";
 import { records } from "./records.js";
-import { zoneTable } from "./zone-table.js";
+import { hasZoneData, zoneTable } from "./zone-table.js";
 
 type Undo = () => void;
 type Method = (...values: unknown[]) => unknown;
@@ -30,7 +30,7 @@ setDateFormats(addReplacement, moduleIntl);
 const missedGlobals = new Set<string>();
 
 let database: ZoneDatabase | undefined;
-useZones(() => (database ??= new ZoneDatabase(zoneTable())));
+useZones(() => (database ??= hasZoneData() ? new ZoneDatabase(zoneTable()) : refuseZones()));
 
 function override(owner: object, name: string, descriptor: PropertyDescriptor): Undo {
   const before = Object.getOwnPropertyDescriptor(owner, name);

@@ -1,10 +1,12 @@
 // Makes the table of time zones, for the build and for native tests. The IANA database comes from the data files of the package
 // moment-timezone, so the project's lock file pins it. None of that package's code runs.
+//
+// The package is the project's, not the library's: a new dependency of the library would outdate the lock files of all projects.
 
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
+import { resolve } from "node:path";
 
-import { Mistake } from "../build/mistake.js";
 import { calendarOf, type Period, type Recurrence, type ZoneTable } from "../engine/intl/zones.js";
 
 /** A zone is "name|abbreviations|offsets|indexes|durations|population". A link is "name|name" of two zones with equal data. */
@@ -34,14 +36,25 @@ const AMERICAN_ABBREVIATIONS = new Map(
 /** ECMA-402 gives these zones, and their links, the name "UTC". */
 const UTC_NAMES = ["Etc/UTC", "Etc/GMT"];
 
-function readData<T>(file: string): T {
-  let path: string;
-  try {
-    path = createRequire(import.meta.url).resolve(`moment-timezone/data/${file}/latest.json`);
-  } catch (cause) {
-    throw new Mistake("the time zones come from the package moment-timezone, which is not installed: install the project's packages", { cause });
+/** The path of one of the package's data files; undefined if the project lacks the package. */
+function findData(name: string): string | undefined {
+  // A test may run in another folder than the project's.
+  for (const importer of [resolve("package.json"), import.meta.url]) {
+    try {
+      return createRequire(importer).resolve(`moment-timezone/data/${name}/latest.json`);
+    } catch {
+      continue;
+    }
   }
-  return JSON.parse(readFileSync(path, "utf8")) as T;
+  return undefined;
+}
+
+export function hasZoneData(): boolean {
+  return findData("packed") !== undefined;
+}
+
+function readData<T>(name: string): T {
+  return JSON.parse(readFileSync(findData(name)!, "utf8")) as T;
 }
 
 /** The seconds of a number of minutes in base 60, whose one digit after the point is therefore seconds. */
@@ -145,7 +158,7 @@ function makeTable(): ZoneTable {
 
 let table: ZoneTable | undefined;
 
-/** Made once, because `telegraft dev` keeps the build's process until the packages change. */
+/** Needs `hasZoneData`. Made once, because `telegraft dev` keeps the build's process until the packages change. */
 export function zoneTable(): ZoneTable {
   return (table ??= makeTable());
 }

@@ -170,6 +170,20 @@ fn the_lock_file_has_all_packages_of_the_starter_and_the_library() -> Result<()>
     Ok(())
 }
 
+/// `module update` leaves a project's lock file alone, and `npm ci` fails if that lacks a dependency of the library.
+#[test]
+fn the_lock_file_of_release_0_5_0_still_has_all_packages_of_the_library() -> Result<()> {
+    let (_folder, project) = scaffold(Language::Typescript, "poll")?;
+    let library: serde_json::Value =
+        serde_json::from_slice(&fs::read(project.folder.join(".telegraft/library/package.json"))?)?;
+    let locked = serde_json::json!({
+        "@bufbuild/protobuf": "2.17.0", "@types/node": "20.19.0", "acorn": "8.19.2", "componentize-qjs": "0.5.0",
+        "esbuild": "0.28.2", "typescript": "7.1.2", "whatwg-url": "14.2.0",
+    });
+    assert_eq!(library["dependencies"], locked);
+    Ok(())
+}
+
 #[test]
 fn npm_installs_despite_a_declared_manager_until_that_has_a_lock_file() -> Result<()> {
     for declaration in ["yarn@1.22.22", "bun@1.2.0", "pnpm@10.0.0"] {

@@ -49,7 +49,11 @@ export const CYCLE_MS = 146_097 * 86_400_000;
 const UTC = fixedZone("UTC", { offsetSeconds: 0, abbreviation: "UTC" });
 
 // Packages take any error to mean that there is no such zone, and go on with an invalid date. So this one is fatal.
-const refuseZones = unavailable("a named time zone", "the build adds the zones only if the sources name the option timeZone", true);
+export const refuseZones = unavailable(
+  "a named time zone",
+  "the build adds the zones only if the project has the package moment-timezone, and the sources name the option timeZone",
+  true,
+);
 
 /** The number, from 0 to 13, that a year shares with all years that have the same weekday on each date. */
 export function calendarOf(year: number): number {

@@ -296,7 +296,7 @@ mod tests {
             assert!(refusal.contains("is not in node_modules") && refusal.contains(command), "{refusal}");
 
             let installed = workspace.join("node_modules");
-            for package in ["@bufbuild/protobuf", "@types/node", "oxlint", "typescript", LIBRARY] {
+            for package in ["@bufbuild/protobuf", "@types/node", "moment-timezone", "oxlint", "typescript", LIBRARY] {
                 fs::create_dir_all(installed.join(package)).unwrap();
             }
             assert!(refusal_of(&module).contains("another version of @telegraft/module"));
