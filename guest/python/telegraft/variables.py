@@ -7,6 +7,7 @@ Python cannot reach, and a partial reset could break them.
 import collections
 import contextlib
 import functools
+import operator
 import pathlib
 import sys
 from collections.abc import Callable, Iterator
@@ -78,7 +79,12 @@ class _Snapshot:
         saved = dict(container) if is_dict else list(container)
         self._pending.extend(container.values() if is_dict else saved)
 
+        members = _members_of(container)
+
         def undo() -> None:
+            # A test may be iterating over the container.
+            if _are_same(members, _members_of(container)):
+                return
             container.clear()
             (container.update if is_dict or isinstance(container, set) else container.extend)(saved)
 
@@ -104,6 +110,14 @@ class _Snapshot:
                     setattr(owner, name, value)
 
         self.undoes.append(undo)
+
+
+def _members_of(container: Any) -> list[object]:
+    return [*container, *container.values()] if isinstance(container, dict) else list(container)
+
+
+def _are_same(saved: list[object], present: list[object]) -> bool:
+    return len(saved) == len(present) and all(map(operator.is_, saved, present))
 
 
 def _attributes_of(owner: ModuleType | type) -> dict[str, object]:

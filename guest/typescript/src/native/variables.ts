@@ -32,20 +32,31 @@ function saveArray(array: unknown[], pending: unknown[]): Undo {
   };
 }
 
+function areSame(saved: unknown[], present: unknown[]): boolean {
+  return saved.length === present.length && saved.every((item, at) => Object.is(item, present[at]));
+}
+
+// A test may be iterating over a Map or a Set, and would visit each entry again that is added again.
 function saveMap(map: Map<unknown, unknown>, pending: unknown[]): Undo {
   const saved = new Map(map);
   saved.forEach((value, key) => pending.push(key, value));
   return () => {
-    map.clear();
+    map.forEach((_value, key) => saved.has(key) || map.delete(key));
+    if (!areSame([...saved.keys()], [...map.keys()])) {
+      map.clear();
+    }
     saved.forEach((value, key) => map.set(key, value));
   };
 }
 
 function saveSet(set: Set<unknown>, pending: unknown[]): Undo {
-  const saved = [...set];
+  const saved = new Set(set);
   saved.forEach((item) => pending.push(item));
   return () => {
-    set.clear();
+    set.forEach((item) => saved.has(item) || set.delete(item));
+    if (!areSame([...saved], [...set])) {
+      set.clear();
+    }
     saved.forEach((item) => set.add(item));
   };
 }

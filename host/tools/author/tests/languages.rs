@@ -282,7 +282,8 @@ fn check_mirror(project: &NewProject, tests: &[&str], main: &str, first_len: usi
         _ => ("module.test.js", include_str!("mirror/module.test.js")),
     };
     let extended = ("proto/extended.proto", include_str!("mirror/extended.proto"));
-    for (file, text) in MIRROR_PROTO.into_iter().chain([extended, (main, source), test]) {
+    let memory_test = (main == "module.py").then_some(("test_memory.py", include_str!("mirror/test_memory.py")));
+    for (file, text) in MIRROR_PROTO.into_iter().chain([extended, (main, source), test]).chain(memory_test) {
         let path = project.folder.join(file);
         std::fs::create_dir_all(path.parent().context("a folder")?)?;
         std::fs::write(path, text)?;
