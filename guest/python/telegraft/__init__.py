@@ -313,6 +313,8 @@ class Module:
         self.name = description.NAME
         self.version = description.VERSION
         self.service = description.SERVICE
+        #: Whether the project has `checks = "strict"`. The build of an earlier release does not say.
+        self.is_strict = getattr(description, "IS_STRICT", False)
         self.schema = len(migrations)
         self._migrations = [Migration(*step) if isinstance(step, tuple) else Migration(step) for step in migrations]
         backfills.check_backfills(self._migrations)

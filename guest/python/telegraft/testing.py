@@ -373,7 +373,8 @@ class Machine:
         wishes = self.store.wishes = wishes or Wishes(self.module, None)
         entry.begin(self.index, self.time_us, entropy, is_read)
         try:
-            with variables.restoring_variables(), zones.without_system_zones():
+            is_strict = self.module.is_strict
+            with variables.watching_variables(is_strict), zones.without_system_zones(is_strict):
                 return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
         except Failure as failure:
             failure._hand_over(self.store)

@@ -1,4 +1,4 @@
-"""Undoes what a call in a native test has written to a module's memory. On a host, each call starts from the build's image.
+"""Undoes or reports what a call in a native test has written to a module's memory. On a host, each call starts from the build's image.
 
 This covers the globals of the author's files, and what they lead to. Objects of packages stay as they are: they may have state that
 Python cannot reach, and a partial reset could break them.
@@ -12,14 +12,28 @@ import pathlib
 import sys
 from collections.abc import Callable, Iterator
 from types import CellType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
-_Undo = Callable[[], object]
+
+class _Part(NamedTuple):
+    """A part of the memory, as it was before a call."""
+
+    #: The first global that leads to it.
+    variable: str
+    has_changed: Callable[[], bool]
+    restore: Callable[[], object]
+
 
 _CachedFunction = type(functools.cache(len))
 
+# Stands for the value of a variable that has none.
+_ABSENT = object()
+
 # The author's modules by their ids. `module_of` takes those of another project out of `sys.modules`.
 _sources: dict[int, ModuleType] = {}
+
+# The variables whose change has had its warning.
+_reported: set[str] = set()
 
 
 @functools.cache
@@ -27,9 +41,9 @@ def _is_source(file: str) -> bool:
     """Whether a file belongs to a module's project, and is neither a test nor installed there."""
     path = pathlib.Path(file)
     project = next((folder for folder in path.parents if (folder / "telegraft.toml").is_file()), None)
-    if project is None or path.name.startswith("test_") or path.name == "conftest.py":
+    if project is None or path.stem.startswith("test_") or path.stem.endswith("_test") or path.stem in {"conftest", "test", "tests"}:
         return False
-    return not {".telegraft", "site-packages", "telegraft", "tests"} & set(path.relative_to(project).parts)
+    return not {".telegraft", "site-packages", "telegraft", "test", "tests"} & set(path.relative_to(project).parts)
 
 
 def note_sources() -> None:
@@ -40,19 +54,35 @@ def note_sources() -> None:
 
 
 class _Snapshot:
-    def __init__(self) -> None:
-        self.undoes: list[_Undo] = []
+    def __init__(self, skipped_variables: set[str]) -> None:
+        self._skipped_variables = skipped_variables
+        self.parts: list[_Part] = []
         self._source_names = {module.__name__ for module in _sources.values()}
         self._pending: list[object] = []
-        for module in _sources.values():
-            self._save_attributes(module)
         # It holds the objects, so that no other one gets the same id.
-        visited: dict[int, object] = {}
+        self._visited: dict[int, object] = {}
+        self._variable = ""
+        for module in _sources.values():
+            self._save_globals(module)
+
+    def _save_globals(self, module: ModuleType) -> None:
+        for name, value in _attributes_of(module).items():
+            self._variable = f"{module.__name__}.{name}"
+            if self._variable not in self._skipped_variables:
+                self._save_attribute(module, name, value)
+                self._save_pending()
+        self._variable = f"the globals of {module.__name__}"
+        self._save_attribute_names(module)
+
+    def _save_pending(self) -> None:
         while self._pending:
             value = self._pending.pop()
-            if id(value) not in visited:
-                visited[id(value)] = value
+            if id(value) not in self._visited:
+                self._visited[id(value)] = value
                 self._save(value)
+
+    def _add(self, has_changed: Callable[[], bool], restore: Callable[[], object]) -> None:
+        self.parts.append(_Part(self._variable, has_changed, restore))
 
     def _save(self, value: Any) -> None:
         kind = type(value)
@@ -65,9 +95,11 @@ class _Snapshot:
         elif kind is FunctionType and value.__module__ in self._source_names:
             self._pending += [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
         elif kind is _CachedFunction and value.cache_info().currsize == 0:
-            self.undoes.append(value.cache_clear)
+            self._add(lambda: value.cache_info().currsize > 0, value.cache_clear)
         elif issubclass(kind, type) and value.__module__ in self._source_names:
-            self._save_attributes(value)
+            for name, attribute in _attributes_of(value).items():
+                self._save_attribute(value, name, attribute)
+            self._save_attribute_names(value)
         if kind.__module__ in self._source_names and not issubclass(kind, type):
             self._pending.append(getattr(value, "__dict__", None))
 
@@ -78,38 +110,39 @@ class _Snapshot:
             return
         saved = dict(container) if is_dict else list(container)
         self._pending.extend(container.values() if is_dict else saved)
-
         members = _members_of(container)
 
-        def undo() -> None:
-            # A test may be iterating over the container.
-            if _are_same(members, _members_of(container)):
-                return
+        def restore() -> None:
             container.clear()
             (container.update if is_dict or isinstance(container, set) else container.extend)(saved)
 
-        self.undoes.append(undo)
+        self._add(lambda: not _are_same(members, _members_of(container)), restore)
 
     def _save_cell(self, cell: CellType) -> None:
-        # A variable that has no value yet raises this.
-        with contextlib.suppress(ValueError):
-            saved = cell.cell_contents
+        saved = _contents_of(cell)
+        if saved is not _ABSENT:
             self._pending.append(saved)
-            self.undoes.append(lambda: setattr(cell, "cell_contents", saved))
+            self._add(lambda: _contents_of(cell) is not saved, lambda: setattr(cell, "cell_contents", saved))
 
-    def _save_attributes(self, owner: ModuleType | type) -> None:
-        saved = _attributes_of(owner)
-        self._pending.extend(saved.values())
+    def _save_attribute(self, owner: ModuleType | type, name: str, saved: object) -> None:
+        self._pending.append(saved)
+        self._add(lambda: vars(owner).get(name, _ABSENT) is not saved, lambda: setattr(owner, name, saved))
 
-        def undo() -> None:
-            present = _attributes_of(owner)
-            for name in present.keys() - saved.keys():
+    def _save_attribute_names(self, owner: ModuleType | type) -> None:
+        saved = set(_attributes_of(owner))
+
+        def restore() -> None:
+            for name in _attributes_of(owner).keys() - saved:
                 delattr(owner, name)
-            for name, value in saved.items():
-                if name not in present or present[name] is not value:
-                    setattr(owner, name, value)
 
-        self.undoes.append(undo)
+        self._add(lambda: bool(_attributes_of(owner).keys() - saved), restore)
+
+
+def _contents_of(cell: CellType) -> object:
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return _ABSENT
 
 
 def _members_of(container: Any) -> list[object]:
@@ -125,13 +158,25 @@ def _attributes_of(owner: ModuleType | type) -> dict[str, object]:
     return {name: value for name, value in vars(owner).items() if not name.startswith("__") and not isinstance(value, ModuleType)}
 
 
+def _warn_of_change(variable: str) -> None:
+    if variable not in _reported:
+        _reported.add(variable)
+        advice = 'With checks = "strict" in telegraft.toml, a test behaves like a host here'
+        print(f"warning: a call has changed {variable}, and a host would forget that after the call. {advice}", file=sys.stderr)
+
+
 @contextlib.contextmanager
-def restoring_variables() -> Iterator[None]:
-    """For a call in a native test."""
+def watching_variables(is_strict: bool) -> Iterator[None]:
+    """For a call in a native test. With strict checks its changes are undone, and otherwise each variable gets one warning."""
     note_sources()
-    snapshot = _Snapshot()
+    # A variable that is not reset may grow with each call, so it is no longer watched after its warning.
+    snapshot = _Snapshot(set() if is_strict else _reported)
     try:
         yield
     finally:
-        for undo in snapshot.undoes:
-            undo()
+        # A test may be iterating over a container, so an unchanged one is left alone.
+        for part in [part for part in snapshot.parts if part.has_changed()]:
+            if is_strict:
+                part.restore()
+            else:
+                _warn_of_change(part.variable)

@@ -1,8 +1,9 @@
 // Lets Node.js import what the build can bundle: TypeScript, JSON, and files without their ending.
 // Use it with `node --import @telegraft/module/loader`. It also records what native tests need to imitate a host (`native/records.ts`).
 
-import { readFileSync } from "node:fs";
+import { existsSync, readFileSync } from "node:fs";
 import { createRequire, register } from "node:module";
+import { basename, dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
 import { isMainThread } from "node:worker_threads";
 
@@ -33,11 +34,26 @@ function startRecords() {
 }
 
 /**
+ * Whether a folder is one of its project's folders for tests, or is within one.
+ * @param {string} folder
+ * @returns {boolean}
+ */
+function isForTests(folder) {
+  if (folder === dirname(folder) || ["telegraft.toml", "package.json"].some((name) => existsSync(join(folder, name)))) {
+    return false;
+  }
+  return ["test", "tests", "__tests__"].includes(basename(folder)) || isForTests(dirname(folder));
+}
+
+/**
  * Whether a file may be one of a module's own sources.
  * @param {string} url
  */
 function isAuthors(url) {
-  return url.startsWith("file:") && !url.startsWith(LIBRARY) && !/\/(node_modules|\.telegraft)\/|\.test\.\w+$/.test(url);
+  if (!url.startsWith("file:") || url.startsWith(LIBRARY) || /\/(node_modules|\.telegraft)\/|\.(test|spec)\.\w+$/.test(url)) {
+    return false;
+  }
+  return !isForTests(dirname(fileURLToPath(url)));
 }
 
 /**
@@ -81,14 +97,14 @@ function withRecordOfVariables(code) {
   const variables = program.body.flatMap((statement) => {
     const declaration = "declaration" in statement ? statement.declaration : statement;
     if (declaration?.type === "ClassDeclaration" && declaration.id) {
-      return [`{ get: () => ${declaration.id.name} }`];
+      return [`{ name: "${declaration.id.name}", get: () => ${declaration.id.name} }`];
     }
     if (declaration?.type !== "VariableDeclaration") {
       return [];
     }
     const isAssignable = declaration.kind === "let" || declaration.kind === "var";
     const names = declaration.declarations.flatMap(({ id }) => namesIn(id));
-    return names.map((name) => `{ get: () => ${name}, ${isAssignable ? `set: ($telegraft) => ${name} = $telegraft` : ""} }`);
+    return names.map((name) => `{ name: "${name}", get: () => ${name}, ${isAssignable ? `set: ($telegraft) => ${name} = $telegraft` : ""} }`);
   });
   return `${code}\n;globalThis[globalThis.Symbol.for("${RECORDS}")]?.variables.set(import.meta.url, [${variables.join(", ")}]);`;
 }

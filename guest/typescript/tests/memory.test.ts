@@ -11,7 +11,10 @@ import { create, toBinary } from "@bufbuild/protobuf";
 import { FileDescriptorSetSchema } from "@bufbuild/protobuf/wkt";
 
 import { Module } from "../src/index.js";
-import { Machine } from "../src/testing.js";
+import { Machine, useChecks } from "../src/testing.js";
+
+useChecks("strict", true);
+useChecks("earlier", false);
 
 /** Imports a file of a new project. */
 async function imported(context: TestContext, path: string, source: string) {
@@ -45,4 +48,44 @@ test("a test can loop over a Set or a Map of the module", async (context) => {
   }
   call("strict", () => [roles.delete("a"), ranks.delete("a")]);
   assert.deepEqual([...roles, ...ranks], ["a", "b", ["a", 1], ["b", 2]]);
+});
+
+/** The warnings that a function prints. */
+function warningsOf(context: TestContext, run: () => void): string[] {
+  const write = context.mock.method(process.stderr, "write", () => true);
+  try {
+    run();
+    return write.mock.calls.map((written) => String(written.arguments[0]));
+  } finally {
+    write.mock.restore();
+  }
+}
+
+const HELPER = `
+  export const lines = [];
+  export let count = 0;
+  export function log() {
+    count += 1;
+    clearTimeout(setTimeout(() => {}, 1));
+    lines.push(Buffer.from("a").toString("hex") + "a".localeCompare("b", "de"));
+  }`;
+
+test("without strict checks, a call keeps its memory and the globals of Node.js, and each difference has one warning", async (context) => {
+  const helper = await imported(context, "helpers.ts", HELPER);
+  const warnings = warningsOf(context, () => [call("earlier", helper.log), call("earlier", helper.log)]);
+  assert.deepEqual([helper.lines, helper.count], [["61-1", "61-1"], 2]);
+  const subjects = ["setTimeout is not", "clearTimeout is not", "Buffer is not", "localeCompare with", "changed lines,", "changed count,"];
+  assert.deepEqual(warnings.map((warning) => subjects.find((subject) => warning.includes(subject))), subjects);
+  assert.throws(() => call("earlier", () => (1).toLocaleString()), /toLocaleString is not available/);
+  assert.throws(() => call("strict", helper.log), /setTimeout is not available/);
+  assert.equal(helper.count, 2);
+});
+
+test("the files of tests keep their memory and see Buffer, also with strict checks", async (context) => {
+  const source = "export const kinds = []; export const note = () => kinds.push(typeof Buffer);";
+  for (const path of ["a.test.ts", "a.spec.ts", "test/helpers.ts", "tests/shared/helpers.ts", "latest/module.ts"]) {
+    const { kinds, note } = await imported(context, path, source);
+    call("strict", note);
+    assert.deepEqual(kinds, path === "latest/module.ts" ? [] : ["function"], path);
+  }
 });

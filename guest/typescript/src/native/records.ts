@@ -2,6 +2,7 @@
 
 /** A variable at the top level of a file. A constant has no `set`. */
 export interface Variable {
+  name: string;
   get(): unknown;
   set?(value: unknown): void;
 }

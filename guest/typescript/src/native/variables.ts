@@ -1,75 +1,91 @@
-// Undoes what a call has written to a module's memory in Node.js. On a host, each call starts from the build's snapshot.
+// Undoes or reports what a call has written to a module's memory in Node.js. On a host, each call starts from the build's snapshot.
 //
 // This covers the variables at the top level of the author's files, and the data that they lead to. JavaScript offers no way to reach
 // closures or private fields. So objects that may have such state stay as they are: a partial reset could break them.
 
+import { Buffer } from "node:buffer";
 import { types } from "node:util";
 
-import { records } from "./records.js";
+import { warnOfDifference } from "./differences.js";
+import { records, type Variable } from "./records.js";
 
-type Undo = () => void;
-
-function saveProperties(object: object, pending: unknown[]): Undo {
-  const saved = new Map(Reflect.ownKeys(object).map((key) => [key, Reflect.getOwnPropertyDescriptor(object, key)!]));
-  saved.forEach(({ value }) => pending.push(value));
-  return () => {
-    for (const key of Reflect.ownKeys(object)) {
-      if (!saved.has(key)) {
-        Reflect.deleteProperty(object, key);
-      }
-    }
-    saved.forEach((descriptor, key) => Reflect.defineProperty(object, key, descriptor));
-  };
-}
-
-function saveArray(array: unknown[], pending: unknown[]): Undo {
-  const saved = Array.from(array);
-  saved.forEach((item) => pending.push(item));
-  return () => {
-    // Unlike an assignment, these do not throw for a frozen array.
-    Reflect.set(array, "length", saved.length);
-    saved.forEach((item, at) => Object.is(array[at], item) || Reflect.set(array, at, item));
-  };
+/** A part of the memory, as it was before a call. */
+interface Snapshot {
+  hasChanged(): boolean;
+  restore(): void;
 }
 
 function areSame(saved: unknown[], present: unknown[]): boolean {
   return saved.length === present.length && saved.every((item, at) => Object.is(item, present[at]));
 }
 
+/** The snapshot of an object whose whole state `read` lists. Adds these values to `pending`. */
+function snapshotOf(read: () => unknown[], pending: unknown[], restore: () => void): Snapshot {
+  const values = read();
+  values.forEach((value) => pending.push(value));
+  return { hasChanged: () => !areSame(values, read()), restore };
+}
+
+function saveProperties(object: object, pending: unknown[]): Snapshot {
+  const saved = new Map(Reflect.ownKeys(object).map((key) => [key, Reflect.getOwnPropertyDescriptor(object, key)!]));
+  const read = (): unknown[] => Reflect.ownKeys(object).flatMap((key) => [key, Reflect.getOwnPropertyDescriptor(object, key)!.value]);
+  return snapshotOf(read, pending, () => {
+    for (const key of Reflect.ownKeys(object)) {
+      if (!saved.has(key)) {
+        Reflect.deleteProperty(object, key);
+      }
+    }
+    saved.forEach((descriptor, key) => Reflect.defineProperty(object, key, descriptor));
+  });
+}
+
+function saveArray(array: unknown[], pending: unknown[]): Snapshot {
+  const saved = Array.from(array);
+  saved.forEach((item) => pending.push(item));
+  return {
+    hasChanged: () => !areSame(saved, array),
+    restore() {
+      // Unlike an assignment, these do not throw for a frozen array.
+      Reflect.set(array, "length", saved.length);
+      saved.forEach((item, at) => Object.is(array[at], item) || Reflect.set(array, at, item));
+    },
+  };
+}
+
 // A test may be iterating over a Map or a Set, and would visit each entry again that is added again.
-function saveMap(map: Map<unknown, unknown>, pending: unknown[]): Undo {
+function saveMap(map: Map<unknown, unknown>, pending: unknown[]): Snapshot {
   const saved = new Map(map);
-  saved.forEach((value, key) => pending.push(key, value));
-  return () => {
+  const read = (): unknown[] => [...map.keys(), ...map.values()];
+  return snapshotOf(read, pending, () => {
     map.forEach((_value, key) => saved.has(key) || map.delete(key));
     if (!areSame([...saved.keys()], [...map.keys()])) {
       map.clear();
     }
     saved.forEach((value, key) => map.set(key, value));
-  };
+  });
 }
 
-function saveSet(set: Set<unknown>, pending: unknown[]): Undo {
+function saveSet(set: Set<unknown>, pending: unknown[]): Snapshot {
   const saved = new Set(set);
-  saved.forEach((item) => pending.push(item));
-  return () => {
+  const read = (): unknown[] => [...set];
+  return snapshotOf(read, pending, () => {
     set.forEach((item) => saved.has(item) || set.delete(item));
     if (!areSame([...saved], [...set])) {
       set.clear();
     }
     saved.forEach((item) => set.add(item));
-  };
+  });
 }
 
-function saveBytes(view: ArrayBufferView): Undo {
+function saveBytes(view: ArrayBufferView): Snapshot {
   const bytes = new Uint8Array(view.buffer, view.byteOffset, view.byteLength);
   const saved = bytes.slice();
-  return () => bytes.set(saved);
+  return { hasChanged: () => Buffer.compare(saved, bytes) !== 0, restore: () => bytes.set(saved) };
 }
 
-function saveDate(date: Date): Undo {
+function saveDate(date: Date): Snapshot {
   const savedMs = date.getTime();
-  return () => date.setTime(savedMs);
+  return { hasChanged: () => !Object.is(savedMs, date.getTime()), restore: () => date.setTime(savedMs) };
 }
 
 /** Whether a value is a class of the author's whose state is all in properties. One that extends a package's class is not. */
@@ -83,7 +99,7 @@ function isOpenClass(value: unknown, declared: Set<unknown>): boolean {
 }
 
 /** Saves one object if that is safe, and adds the values in it to `pending`. */
-function saveObject(object: object, openClasses: Set<unknown>, pending: unknown[]): Undo | undefined {
+function saveObject(object: object, openClasses: Set<unknown>, pending: unknown[]): Snapshot | undefined {
   if (types.isProxy(object) || types.isModuleNamespaceObject(object)) {
     return undefined;
   }
@@ -109,33 +125,59 @@ function saveObject(object: object, openClasses: Set<unknown>, pending: unknown[
   }
 }
 
-function saveGlobalNames(): Undo {
+function saveGlobalNames(): Snapshot {
   const names = new Set(Object.keys(globalThis));
-  return () => Object.keys(globalThis).forEach((name) => names.has(name) || Reflect.deleteProperty(globalThis, name));
+  const newNames = (): string[] => Object.keys(globalThis).filter((name) => !names.has(name));
+  return { hasChanged: () => newNames().length > 0, restore: () => newNames().forEach((name) => Reflect.deleteProperty(globalThis, name)) };
 }
 
-/** Saves the module's memory, and returns a function that restores it. */
-export function saveVariables(): Undo {
-  const undoes = [saveGlobalNames()];
-  const pending: unknown[] = [];
-  for (const variable of [...records.variables.values()].flat()) {
-    const value = variable.get();
-    pending.push(value);
-    undoes.push(() => variable.set?.(value));
-  }
-  const declared = new Set(pending);
-  const openClasses = new Set(pending.filter((value) => isOpenClass(value, declared)));
+function allVariables(): Variable[] {
+  return [...records.variables.values()].flat();
+}
+
+/** The snapshots of these variables and their data, each with the name of the first variable that leads to its part. */
+function saveMemory(variables: Variable[]): Map<Snapshot, string> {
+  const snapshots = new Map([[saveGlobalNames(), "globalThis"]]);
+  const declared = new Set(allVariables().map((variable) => variable.get()));
+  const openClasses = new Set([...declared].filter((value) => isOpenClass(value, declared)));
   const visited = new Set<unknown>([globalThis]);
-  while (pending.length > 0) {
-    const value = pending.pop();
-    const isObject = (typeof value === "object" && value !== null) || openClasses.has(value);
-    if (isObject && !visited.has(value)) {
-      visited.add(value);
-      const undo = saveObject(value as object, openClasses, pending);
-      if (undo) {
-        undoes.push(undo);
+  for (const variable of variables) {
+    const saved = variable.get();
+    snapshots.set({ hasChanged: () => !Object.is(saved, variable.get()), restore: () => variable.set?.(saved) }, variable.name);
+    const pending = [saved];
+    while (pending.length > 0) {
+      const value = pending.pop();
+      const isObject = (typeof value === "object" && value !== null) || openClasses.has(value);
+      if (isObject && !visited.has(value)) {
+        visited.add(value);
+        const snapshot = saveObject(value as object, openClasses, pending);
+        if (snapshot) {
+          snapshots.set(snapshot, variable.name);
+        }
       }
     }
   }
-  return () => undoes.forEach((undo) => undo());
+  return snapshots;
+}
+
+/** Saves the module's memory, and returns a function that restores it. */
+export function saveVariables(): () => void {
+  const snapshots = saveMemory(allVariables());
+  return () => snapshots.forEach((_name, snapshot) => snapshot.restore());
+}
+
+/** These are no longer watched, because their data may grow with each call. */
+const changedNames = new Set<string>();
+
+/** Returns a function that warns of the variables that have changed since now. */
+export function watchVariables(): () => void {
+  const snapshots = saveMemory(allVariables().filter(({ name }) => !changedNames.has(name)));
+  return () => {
+    for (const [snapshot, name] of snapshots) {
+      if (snapshot.hasChanged()) {
+        changedNames.add(name);
+        warnOfDifference(`a call has changed ${name}, and a host would forget that after the call`);
+      }
+    }
+  };
 }
