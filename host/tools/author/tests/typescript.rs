@@ -237,7 +237,7 @@ fn check_builds(project: &NewProject) -> Result<()> {
         project,
         &[
             ("exception: () => ", "exception: async () => await "),
-            ("cents: bigint", "cent: bigint"),
+            (r#"cents: bigint }>("SELECT id, state, cents"#, r#"cent: bigint }>("SELECT id, state, cents AS cent"#),
             ("State.SOLD", "7"),
         ],
         &[
