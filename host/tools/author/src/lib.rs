@@ -17,8 +17,8 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-pub mod client;
 mod checks;
+pub mod client;
 mod component;
 mod derived;
 mod error;
@@ -27,6 +27,7 @@ mod generated;
 pub mod javascript;
 mod library;
 mod manifest;
+mod manifest_keys;
 pub mod python;
 mod reads;
 pub mod rust;
@@ -46,7 +47,8 @@ pub use checks::Checks;
 pub use component::{BuiltComponent, check};
 pub use error::BuildError;
 pub use library::{has_copied_library, use_program};
-pub use manifest::{APPLICATION_KEYS, Language, MANIFEST_FILE, MODULE_KEYS, Manifest, Sql, check_name};
+pub use manifest::{Language, Manifest, Sql, check_name};
+pub use manifest_keys::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS};
 pub use reads::{read_by, with_node_settings};
 pub use scaffold::{NewProject, new, new_application, new_teams};
 pub use sources::{Sources, project_of};

@@ -9,17 +9,7 @@ use std::{
 use serde::Deserialize;
 use toml::de::DeTable;
 
-use crate::{BuildError, Checks, checks::CHECKS_KEY};
-
-/// Name of the manifest's file. A folder with this file is a project.
-pub const MANIFEST_FILE: &str = "telegraft.toml";
-
-/// The keys of a manifest that describe a whole application, and not one module. `telegraft deploy` reads them.
-pub const APPLICATION_KEYS: [&str; 11] =
-    ["machines", "routes", "page", "sign_in", "files", "domains", "clients", "roles", "dev", "hosts", "environments"];
-
-/// The keys that describe a module, apart from `name`.
-pub const MODULE_KEYS: [&str; 8] = ["version", "language", "proto", "proto_root", "main", "out", "calls", "sql"];
+use crate::{APPLICATION_KEYS, BuildError, Checks, MANIFEST_FILE, checks::CHECKS_KEY};
 
 /// Maximum length of a name, in bytes: the host's own limit for a module's name.
 const NAME_BYTES_MAX: usize = 64;

@@ -6,7 +6,7 @@ use telegraft_ports::Cancellation;
 use telegraft_raft::Index;
 use telegraft_sim::machine::{MachineDisk, wasm::WasmDisk};
 
-use crate::{cluster::Cluster, failure::Failure, scenario::StepFailure};
+use crate::{cluster::Cluster, failure::Failure, step_failure::StepFailure};
 
 /// Maximum number of the violating rows that a failure shows.
 const ROWS_SHOWN_MAX: usize = 5;

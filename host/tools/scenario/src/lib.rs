@@ -169,7 +169,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `file.rs`, `file/`, `caller.rs`, `scenario.rs` | a scenario's file, and the scenario read from it |
-//! | `play.rs`, `seeds.rs` | one seed; many |
+//! | `play.rs`, `seeds.rs`, `step_failure.rs` | one seed; many; why one has failed |
 //! | `cluster.rs`, `client.rs`, `requests.rs`, `event.rs`, `inject.rs` | the cluster, its clients and their requests, and what happens to it |
 //! | `machine.rs` | one machine of the cluster |
 //! | `outgoing.rs`, `sending.rs` | the modules' calls that are under way; how they travel |
@@ -206,6 +206,7 @@ mod seeds;
 mod sending;
 mod servers;
 mod service;
+mod step_failure;
 mod streams;
 mod tally;
 mod template;
@@ -217,8 +218,9 @@ pub use cluster::{Call, Cluster, Setup};
 pub use event::{Chaos, Event, Host, RESTART};
 pub use failure::{Failure, code_name};
 pub use play::SeedResult;
-pub use scenario::{Mistake, Scenario, StepFailure};
+pub use scenario::{Mistake, Scenario};
 pub use seeds::{FailedSeed, Report, RunError, SeedRun, quiet_panics};
 pub use service::{Module, keep_compiled_in};
+pub use step_failure::StepFailure;
 pub use tally::Tally;
 pub use telegraft_ports::{Code, Rejection};

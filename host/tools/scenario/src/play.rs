@@ -22,9 +22,10 @@ use crate::{
     pending::CallWait,
     scenario::{
         Action, ActionKind, Branch, CallAction, CallSelection, Expectation, ManualAnswer, Mismatch, OpenAction,
-        ReceiveAction, Scenario, SendAction, Step, StepFailure,
+        ReceiveAction, Scenario, SendAction, Step,
     },
     service::{Method, Module},
+    step_failure::StepFailure,
     streams::{MessageWait, POLL_INTERVAL},
     tally::Tally,
     template::{Variables, fill},

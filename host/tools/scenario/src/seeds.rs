@@ -12,7 +12,8 @@ use telegraft_sim::panics::keep_panics_quiet;
 
 use crate::{
     play::SeedResult,
-    scenario::{Mistake, Scenario, StepFailure},
+    scenario::{Mistake, Scenario},
+    step_failure::StepFailure,
     tally::Tally,
 };
 

@@ -10,7 +10,7 @@ use telegraft_ports::{Cause, MachineFault, Rejection};
 use telegraft_proto::internal::{Command, command::Body};
 use telegraft_raft::Entry;
 
-use crate::scenario::StepFailure;
+use crate::step_failure::StepFailure;
 
 /// Maximum number of alarms among which the failed one is sought.
 const ALARMS_SEARCHED_MAX: usize = 1_000;

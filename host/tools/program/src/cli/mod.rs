@@ -19,6 +19,7 @@ mod many;
 mod module;
 mod monitor;
 mod moves;
+mod pending_upgrade;
 mod project;
 mod rollout;
 mod rules;

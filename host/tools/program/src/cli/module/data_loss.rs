@@ -8,7 +8,7 @@ use telegraft_project::data_loss_refusal;
 use super::dry_runs::CandidateModule;
 use crate::cli::{
     many::{Selection, is_prefix},
-    project::submit::needs_upgrade,
+    pending_upgrade::needs_upgrade,
 };
 
 /// Which data an activation may lose.

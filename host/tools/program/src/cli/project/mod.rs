@@ -46,9 +46,10 @@ use self::{
     advice::ClusterFlags,
     build::Builder,
     revisions::RevisionClient,
-    submit::{SubmittedDeployment, feature_level, needs_upgrade},
+    submit::{SubmittedDeployment, feature_level},
 };
 use super::{lifecycle::ask_to_confirm, module::author};
+use crate::cli::pending_upgrade::needs_upgrade;
 
 /// `telegraft new`
 #[derive(Args, Debug)]

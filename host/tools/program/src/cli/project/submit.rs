@@ -32,7 +32,7 @@ use super::{
     advice::ClusterFlags,
     revisions::{RevisionClient, StepProgress, continuation_note, describe_why, progress_bar},
 };
-use crate::cli::rollout;
+use crate::cli::{pending_upgrade::needs_upgrade, rollout};
 
 /// Default deadline of the checks, which try a migration on each machine.
 pub const CHECKS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -45,11 +45,6 @@ const READINESS_INTERVAL: Duration = Duration::from_secs(5);
 pub async fn feature_level(connection: &Connection) -> Result<u32, Failure> {
     let level = machines::cluster_facts(connection).await?.feature_level;
     if ClusterFeature::Projects.is_enabled_at(level) { Ok(level) } else { Err(needs_upgrade("a deployment")) }
-}
-
-/// The failure of something that a cluster's feature level does not allow.
-pub fn needs_upgrade(what: &str) -> Failure {
-    Failure::refused(format!("{what} needs all hosts of the cluster to run this version: finish the upgrade first"))
 }
 
 /// A deployment that has passed its checks.
