@@ -36,7 +36,7 @@ use crate::cli::project::{
     advice::ClusterFlags,
     build::Builder,
     display,
-    file::{file_error_failure, has_strict_checks, load},
+    file::{file_error_failure, load},
     submit::{SubmittedDeployment, submit},
 };
 
@@ -176,7 +176,7 @@ impl Application {
         }
         self.left_out = wanted.left_out;
         let entries = wanted.manifest.machines.clone();
-        let strict_checks = has_strict_checks(&file.folder)?;
+        let strict_checks = crate::cli::module::author::has_strict_checks(&file.folder)?;
         let request = DeployProject {
             project: name.clone(),
             manifest: Some(wanted.manifest),

@@ -35,8 +35,8 @@ use telegraft_proto::v1::{
 use super::{build_inputs::BuildInputs, changes::ChangeWatcher, start_over};
 use crate::cli::{
     many::abbreviate_names,
+    module::author::has_strict_checks,
     module::{author::build_with_progress, dry_runs, remove::prune_modules},
-    project::file::has_strict_checks,
 };
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.

@@ -27,8 +27,9 @@ use telegraft_proto::v1::{
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
+use super::author::has_strict_checks;
 use super::rehearsal_verdict::{Expectations, parse_subject, uncompared_writes};
-use crate::cli::{call::to_hex, project::file::has_strict_checks};
+use crate::cli::call::to_hex;
 
 /// Default deadline of a dry run: compiling a large module, and migrating a large state, can each take minutes.
 const DRY_RUN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);

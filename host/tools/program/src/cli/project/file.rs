@@ -4,14 +4,14 @@
 use std::path::Path;
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use telegraft_author::{APPLICATION_KEYS, Checks, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
+use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
 use telegraft_cli_base::{connect::port_of, failure::Failure, files, safe_text::one_line, streams::stderr_line};
 use telegraft_config::settings::parse_duration;
 use telegraft_project::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
 use telegraft_proto::route::{REQUEST, RESPONSE};
 use telegraft_server_outside::{addresses::Network, destinations};
 
-use crate::cli::module::author::build_failure;
+use crate::cli::module::author::has_strict_checks;
 
 static RULES: ExternalRules = ExternalRules {
     module_keys: &MODULE_KEYS,
@@ -48,11 +48,6 @@ pub fn load(project: &Path, environment: Option<&str>) -> Result<ProjectFile, Fa
     let file = ProjectFile::parse(folder, text, environment, &RULES).map_err(file_error_failure)?;
     has_strict_checks(&file.folder)?;
     Ok(file)
-}
-
-/// Whether the project or the module in a folder has `checks = "strict"`.
-pub fn has_strict_checks(folder: &Path) -> Result<bool, Failure> {
-    Ok(Checks::of(folder).map_err(|error| build_failure(error, false))? == Checks::Strict)
 }
 
 /// The failure for a mistake in the file.

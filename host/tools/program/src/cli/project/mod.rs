@@ -196,7 +196,7 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
         changes_environment: args.change_environment,
         dry_run: args.dry_run,
         allow_edited_migrations: args.allow_edited_migrations,
-        strict_checks: file::has_strict_checks(&file.folder)?,
+        strict_checks: author::has_strict_checks(&file.folder)?,
         allowed_losses: args.allow_data_loss.clone(),
         defer: args.defer.clone(),
         list_unreachable: true,
