@@ -1,0 +1,5 @@
+//! The second version, whose amounts are cents.
+
+use guest_ledger::{CENTS, ENTRIES};
+
+guest_ledger::export_version!(name: "cents", euro: 100, migrations: [ENTRIES, CENTS]);
