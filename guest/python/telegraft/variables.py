@@ -32,6 +32,12 @@ _ABSENT = object()
 # The author's modules by their ids. `module_of` takes those of another project out of `sys.modules`.
 _sources: dict[int, ModuleType] = {}
 
+# Maximum number of the values that are saved for one global. Each call saves them, so a large table would make all tests slow.
+_VALUES_MAX = 10_000
+
+# The objects that lead to more values than that, by their ids.
+_large_objects: dict[int, object] = {}
+
 # The variables whose change has had its warning.
 _reported: set[str] = set()
 
@@ -70,16 +76,26 @@ class _Snapshot:
             self._variable = f"{module.__name__}.{name}"
             if self._variable not in self._skipped_variables:
                 self._save_attribute(module, name, value)
-                self._save_pending()
+                self._save_data(value)
         self._variable = f"the globals of {module.__name__}"
         self._save_attribute_names(module)
 
-    def _save_pending(self) -> None:
-        while self._pending:
-            value = self._pending.pop()
-            if id(value) not in self._visited:
-                self._visited[id(value)] = value
-                self._save(value)
+    def _save_data(self, root: object) -> None:
+        """Saves what the value of a global leads to, unless that is too much."""
+        part_count = len(self.parts)
+        visited: dict[int, object] = {}
+        self._pending = [root]
+        # The loop also goes through the values that it adds.
+        for value in self._pending:
+            if id(value) in visited or id(value) in self._visited or id(value) in _large_objects:
+                continue
+            visited[id(value)] = value
+            self._save(value)
+            if len(self._pending) > _VALUES_MAX:
+                _large_objects[id(root)] = root
+                del self.parts[part_count:]
+                return
+        self._visited.update(visited)
 
     def _add(self, has_changed: Callable[[], bool], restore: Callable[[], object]) -> None:
         self.parts.append(_Part(self._variable, has_changed, restore))

@@ -83,8 +83,9 @@ function namesIn(pattern) {
 /**
  * A file's code, with a last statement that records the variables of its top level.
  * @param {string} code
+ * @param {boolean} [isJson] A JSON file gets a variable for each of its keys. Only the last one, for the whole file, is recorded.
  */
-function withRecordOfVariables(code) {
+function withRecordOfVariables(code, isJson = false) {
   const { parse } = /** @type {typeof import("acorn")} */ (require("acorn"));
   /** @type {import("acorn").Program} */
   let program;
@@ -106,7 +107,8 @@ function withRecordOfVariables(code) {
     const names = declaration.declarations.flatMap(({ id }) => namesIn(id));
     return names.map((name) => `{ name: "${name}", get: () => ${name}, ${isAssignable ? `set: ($telegraft) => ${name} = $telegraft` : ""} }`);
   });
-  return `${code}\n;globalThis[globalThis.Symbol.for("${RECORDS}")]?.variables.set(import.meta.url, [${variables.join(", ")}]);`;
+  const recorded = isJson ? variables.slice(-1) : variables;
+  return `${code}\n;globalThis[globalThis.Symbol.for("${RECORDS}")]?.variables.set(import.meta.url, [${recorded.join(", ")}]);`;
 }
 
 /** @type {import("node:module").ResolveHook} */
@@ -143,5 +145,5 @@ export async function load(url, context, next) {
   /** @type {import("esbuild").TransformOptions} */
   const options = { loader: ending, format: "esm", target: "es2022", sourcemap: "inline", sourcefile: fileURLToPath(url) };
   const { code } = await transform(readFileSync(new URL(url)), options);
-  return { format: "module", source: isAuthors(url) ? withRecordOfVariables(code) : code, shortCircuit: true };
+  return { format: "module", source: isAuthors(url) ? withRecordOfVariables(code, ending === "json") : code, shortCircuit: true };
 }

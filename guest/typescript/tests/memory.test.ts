@@ -89,3 +89,26 @@ test("the files of tests keep their memory and see Buffer, also with strict chec
     assert.deepEqual(kinds, path === "latest/module.ts" ? [] : ["function"], path);
   }
 });
+
+test("large data is read once, and the data beside it is still reset", async (context) => {
+  const source = `
+    export const cities = Array.from({ length: 20_000 }, (_, zip) => ({ zip }));
+    export const state = { cities, count: 0 };`;
+  const { cities, state } = await imported(context, "module.ts", source);
+  call("strict", () => (state.count += 1));
+  const ownKeys = context.mock.method(Reflect, "ownKeys");
+  call("strict", () => (state.count += 1));
+  assert.ok(ownKeys.mock.callCount() < 100, `${ownKeys.mock.callCount()} objects were read`);
+  assert.deepEqual([state.count, cities.length], [0, 20_000]);
+});
+
+test("a JSON file is reset as a whole, unless it is large", async (context) => {
+  const places = Object.fromEntries(Array.from({ length: 20_000 }, (_, zip) => [`zip${zip}`, { zip }]));
+  await imported(context, "places.json", JSON.stringify(places));
+  const { default: settings } = await imported(context, "settings.json", '{ "limits": { "rooms": 1 }, "name": "a" }');
+  call("strict", () => (settings.limits.rooms += 1));
+  const ownKeys = context.mock.method(Reflect, "ownKeys");
+  call("strict", () => (settings.limits.rooms += 1));
+  assert.ok(ownKeys.mock.callCount() < 100, `${ownKeys.mock.callCount()} objects were read`);
+  assert.equal(settings.limits.rooms, 1);
+});

@@ -9,6 +9,12 @@ import { types } from "node:util";
 import { warnOfDifference } from "./differences.js";
 import { records, type Variable } from "./records.js";
 
+/** Maximum number of the values that are saved for one variable. Each call saves them, so a large table would make all tests slow. */
+const VALUES_MAX = 10_000;
+
+/** The objects that lead to more values than that. */
+const largeObjects = new WeakSet<object>();
+
 /** A part of the memory, as it was before a call. */
 interface Snapshot {
   hasChanged(): boolean;
@@ -135,27 +141,41 @@ function allVariables(): Variable[] {
   return [...records.variables.values()].flat();
 }
 
+/** The snapshots of the data that a variable's value leads to, apart from the objects that are `saved` already. Adds its own to these. */
+function saveData(root: unknown, openClasses: Set<unknown>, saved: Set<unknown>): Snapshot[] {
+  const snapshots: Snapshot[] = [];
+  const visited = new Set<unknown>();
+  // The loop also goes through the values that it adds.
+  const values = [root];
+  for (const value of values) {
+    const isObject = (typeof value === "object" && value !== null) || openClasses.has(value);
+    if (!isObject || saved.has(value) || visited.has(value) || largeObjects.has(value as object)) {
+      continue;
+    }
+    visited.add(value);
+    const snapshot = saveObject(value as object, openClasses, values);
+    if (values.length > VALUES_MAX) {
+      largeObjects.add(root as object);
+      return [];
+    }
+    if (snapshot) {
+      snapshots.push(snapshot);
+    }
+  }
+  visited.forEach((object) => saved.add(object));
+  return snapshots;
+}
+
 /** The snapshots of these variables and their data, each with the name of the first variable that leads to its part. */
 function saveMemory(variables: Variable[]): Map<Snapshot, string> {
   const snapshots = new Map([[saveGlobalNames(), "globalThis"]]);
   const declared = new Set(allVariables().map((variable) => variable.get()));
   const openClasses = new Set([...declared].filter((value) => isOpenClass(value, declared)));
-  const visited = new Set<unknown>([globalThis]);
+  const savedObjects = new Set<unknown>([globalThis]);
   for (const variable of variables) {
     const saved = variable.get();
     snapshots.set({ hasChanged: () => !Object.is(saved, variable.get()), restore: () => variable.set?.(saved) }, variable.name);
-    const pending = [saved];
-    while (pending.length > 0) {
-      const value = pending.pop();
-      const isObject = (typeof value === "object" && value !== null) || openClasses.has(value);
-      if (isObject && !visited.has(value)) {
-        visited.add(value);
-        const snapshot = saveObject(value as object, openClasses, pending);
-        if (snapshot) {
-          snapshots.set(snapshot, variable.name);
-        }
-      }
-    }
+    saveData(saved, openClasses, savedObjects).forEach((snapshot) => snapshots.set(snapshot, variable.name));
   }
   return snapshots;
 }

@@ -61,3 +61,8 @@ class Memory(unittest.TestCase):
             source = self.imported(path, "lines = []")
             call(functools.partial(source.lines.append, "a"))
             self.assertEqual(source.lines, [] if path == "latest.py" else ["a"], path)
+
+    def test_large_data_is_left_alone_and_the_data_beside_it_is_still_reset(self) -> None:
+        source = self.imported("places.py", "cities = [{'zip': zip} for zip in range(20_000)]\nstate = {'cities': cities, 'count': 0}")
+        call(lambda: (source.state.update(count=1), source.cities[0].update(zip=-1)))
+        self.assertEqual((source.state["count"], source.cities[0]), (0, {"zip": -1}))
