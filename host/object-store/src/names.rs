@@ -11,7 +11,7 @@
 //! | `_cluster/CLUSTER.searched` | of hosts before 0.6.0: its time says when one has last searched for unused modules |
 //! | `_cluster/writer-CLUSTER-HOST-TOKEN` | empty; shows other hosts that they share the location with that one |
 //! | `_cluster/reading-RANDOM` | empty; a [restore is running](crate::RestoreLease) |
-//! | `_checks/ORIGIN/TIME.json` | the [verdict](crate::verdict) of the last check |
+//! | `_checks/ORIGIN-MACHINE/TIME.json` | the [verdict](crate::verdict) of the last check |
 //! | `MACHINE/ended-ORIGIN` | empty; its time says since when the machine is gone. Only with `backups.expire_after` |
 //! | `_branch-NUMBER/` | a location like this one, of a cluster that has found the files of a copy of itself here |
 //! | `_cluster/shared-files`, `_cluster/whole-files` | what `backups.whole_files = "auto"` means here. The first one wins |

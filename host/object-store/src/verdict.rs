@@ -1,15 +1,18 @@
-//! [`Verdict`]: what a host has found when it last read all backups and segments of a machine.
+//! [`Verdict`]: what a host has found when it last read all backups and segments of a machine, or all files of a
+//! cluster's records.
 //!
 //! Verdicts are stored in the location, so that they outlast the host, and so that commands see them without a cluster.
-//! Each is the JSON of the struct, in `_checks/ORIGIN/TIME.json`. `TIME` has 20 digits, and the newest file counts. No
-//! file is overwritten, because a bucket may refuse that.
+//! Each is the JSON of the struct, in `_checks/ORIGIN-MACHINE/TIME.json`. `TIME` has 20 digits, and the newest file
+//! counts. No file is overwritten, because a bucket may refuse that.
+//!
+//! The records have the beginning of the cluster's id as their origin, and `_cluster` as their machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use telegraft_raft::Index;
 
-use crate::{FailureKind, Location};
+use crate::{FailureKind, Location, names::machine_location};
 
 /// The name of the location of all verdicts.
 pub const CHECKS_FOLDER: &str = "_checks";
@@ -50,9 +53,9 @@ pub struct RestorableState {
 }
 
 impl Verdict {
-    /// The location of the verdicts of one origin, within that of all machines.
-    pub fn location(root: &Location, origin: &str) -> Location {
-        root.within(CHECKS_FOLDER).within(origin)
+    /// The location of the verdicts on the files that an origin has under one name, within that of all machines.
+    pub fn location(root: &Location, origin: &str, machine: &str) -> Location {
+        machine_location(&root.within(CHECKS_FOLDER), &format!("{origin}-{machine}"))
     }
 
     /// The name of its file.
@@ -69,21 +72,21 @@ impl Verdict {
         Ok(serde_json::to_vec_pretty(self)?)
     }
 
-    /// Reads the newest verdict of an origin. `None` if there is none, or if that is unusable, or is about the files
-    /// that the machine has under another name than `machine`.
+    /// Reads the newest verdict on the files that an origin has under the name `machine`. `None` if there is none, or
+    /// if that is unusable.
     ///
     /// # Errors
     ///
     /// If the location cannot be read.
     pub async fn read(root: &Location, origin: &str, machine: &str) -> anyhow::Result<Option<Self>> {
-        let place = Self::location(root, origin);
+        let place = Self::location(root, origin, machine);
         let files = place.list_after("").await?.into_iter().filter(|file| file.name.ends_with(".json"));
         let Some(newest) = files.max_by(|one, other| one.name.cmp(&other.name)) else { return Ok(None) };
         if !(1..=FILE_BYTES_MAX).contains(&newest.bytes) {
             return Ok(None);
         }
         match async { place.read(&newest.name).await?.read_to_end(FILE_BYTES_MAX).await }.await {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok().filter(|verdict: &Self| verdict.machine == machine)),
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
             Err(error) if FailureKind::of(&error).is_about_file() => Ok(None),
             Err(error) => Err(error),
         }

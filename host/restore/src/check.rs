@@ -4,6 +4,8 @@
 //! A file that backups share is read once. A file that seems damaged is read a second time, because networks and caches
 //! also deliver wrong bytes. A file that is removed during the check is no damage.
 
+mod records;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Read},
@@ -12,12 +14,11 @@ use std::{
 };
 
 use prost::bytes::Bytes;
-use telegraft_directory::records::{self, RECORDS_BYTES_MAX};
 use telegraft_machine::{BadBackup, BadSegment, Segment, inspect_backup, read_backup};
 use telegraft_object_store::{
     FailureKind, Location,
     names::{
-        RecordsFile, SegmentFile, StoredBackup, archive_location, cluster_of_origin, last_reachable_index, module_file,
+        SegmentFile, StoredBackup, archive_location, cluster_of_origin, last_reachable_index, module_file,
         packs_location, records_location, segments_after,
     },
     shared::{BackupContent, Pack, Recipe},
@@ -27,12 +28,13 @@ use telegraft_ports::{Digest, chain};
 use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
 
+pub use self::records::check_records;
 use crate::points::unix_micros;
 
-/// Maximum size of a pack, a module or a segment: more than any of them has.
+/// Maximum size of a pack, a module, a segment or records: more than any of them has.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 /// A smaller file counts as so many bytes, so that a limit on the bytes also limits the requests.
-const REQUEST_BYTES: u64 = 64 << 10;
+pub const REQUEST_BYTES: u64 = 64 << 10;
 
 /// Is told the number of bytes that a check has just read. Returns for how long the check must pause.
 pub type Pace = Arc<dyn Fn(u64) -> Duration + Send + Sync>;
@@ -238,9 +240,8 @@ impl<'a> Checker<'a> {
         for position in 0..recipe.packs.len() {
             flaws.extend(self.examine_pack(&recipe, position).await?.err());
         }
-        for digest in recipe.modules().collect::<Vec<_>>() {
-            flaws.extend(self.examine_module(digest).await?.err());
-        }
+        let digests = recipe.modules().collect();
+        flaws.extend(self.examine_modules(digests).await?.err());
         // A recipe may have millions of allocations.
         spawn_blocking(move || drop(recipe));
         Ok(worst(flaws).map_or(Ok(time_us), Err))
@@ -330,8 +331,13 @@ impl<'a> Checker<'a> {
             return Ok(Err(Flaw::Damaged("it continues another log than the segment before it".to_owned())));
         }
         self.segment_ends.extend(links.last.map(|digest| (file.last, digest)));
+        self.examine_modules(links.modules).await
+    }
+
+    /// Examines all of these modules, also after the first flaw, so that a repair learns of all.
+    async fn examine_modules(&mut self, digests: Vec<Digest>) -> Examined<()> {
         let mut flaws = Vec::new();
-        for digest in links.modules {
+        for digest in digests {
             flaws.extend(self.examine_module(digest).await?.err());
         }
         Ok(worst(flaws).map_or(Ok(()), Err))
@@ -369,43 +375,6 @@ impl<'a> Checker<'a> {
             tokio::time::sleep(pause).await;
         }
     }
-}
-
-/// Reads the files of the clusters' records in the location of all machines, and the modules that they name. Returns why
-/// some of them cannot be used.
-///
-/// # Errors
-///
-/// Like [`Checker::run`].
-pub async fn check_records(root: &Location) -> anyhow::Result<Vec<String>> {
-    let place = records_location(root);
-    let read = async |name: &str| match async { place.read(name).await?.read_to_end(RECORDS_BYTES_MAX).await }.await {
-        Ok(content) => Ok(Ok(content)),
-        Err(error) => flaw_of_read(error, name).map(Err),
-    };
-    let mut problems = Vec::new();
-    let mut modules = BTreeMap::new();
-    for file in place.list_after("").await?.iter().filter_map(|file| RecordsFile::from_name(&file.name)) {
-        // A file that cannot be read was removed since the listing, or is cold.
-        let Ok(content) = read(&file.name()).await? else { continue };
-        match records::decode(&content) {
-            Ok(saved) => {
-                let name_of = |digest: Digest| (module_file(&file.cluster, &digest.to_string()), digest);
-                modules.extend(records::modules(&saved).into_iter().map(name_of));
-            }
-            Err(why) => problems.push(format!("the records {} cannot be used: {why}", file.name())),
-        }
-    }
-    for (name, digest) in modules {
-        match read(&name).await? {
-            Ok(content) if Digest::of(&content) != digest => {
-                problems.push(format!("the records need {name}, which is damaged"))
-            }
-            Err(Flaw::Damaged(why)) => problems.push(format!("the records need a module: {why}")),
-            Ok(_) | Err(Flaw::Cold) => {}
-        }
-    }
-    Ok(problems)
 }
 
 /// The newest state to which the sorted `segments` lead from a backup's.

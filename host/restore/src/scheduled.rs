@@ -20,6 +20,7 @@ use telegraft_object_store::{
     names::{
         RECORDS_FOLDER, RecordsFile, StoredBackup, machine_location, machine_of_location, module_file, records_location,
     },
+    verdict::Verdict,
 };
 use telegraft_proto::internal::{ClusterRecords, Tenure};
 
@@ -149,6 +150,15 @@ fn describe(cluster: &str, backups: &Backups) -> Candidate {
 }
 
 impl ClusterBackups<'_> {
+    /// What the hosts have found when they last checked the files of the records.
+    ///
+    /// # Errors
+    ///
+    /// If the location cannot be read.
+    pub async fn verdict_on_records(&self) -> anyhow::Result<Option<Verdict>> {
+        Verdict::read(&self.folder.location, self.cluster, RECORDS_FOLDER).await
+    }
+
     /// Whether the records tell which machines existed at a time; without a time, at the end.
     pub fn knows_names(&self, time_us: Option<u64>) -> bool {
         self.records.as_ref().is_some_and(|records| time_us.is_none_or(|time_us| time_us >= records.known_since_us))

@@ -16,14 +16,14 @@ use super::{
     backups_in,
     scheduled::{
         expect, files, next_backup, noise, put_large, put_to, start_with_backups, until_archived, until_backed_up,
-        until_condition, until_removed,
+        until_condition, until_removed, verdicts_on_main,
     },
 };
 
-const OFTEN: &str = "interval = \"1s\"\nkept = 50\ncheck_interval = \"2s\"\nlog_interval = \"0s\"";
+pub const OFTEN: &str = "interval = \"1s\"\nkept = 50\ncheck_interval = \"2s\"\nlog_interval = \"0s\"";
 
 /// Changes one bit in the middle of a file. Returns the file's earlier content.
-fn flip_bit(file: &Path) -> Result<Vec<u8>> {
+pub fn flip_bit(file: &Path) -> Result<Vec<u8>> {
     let content = fs::read(file)?;
     let mut changed = content.clone();
     changed[content.len() / 2] ^= 1;
@@ -31,7 +31,7 @@ fn flip_bit(file: &Path) -> Result<Vec<u8>> {
     Ok(content)
 }
 
-fn largest_pack(folder: &Path) -> Result<PathBuf> {
+pub fn largest_pack(folder: &Path) -> Result<PathBuf> {
     Ok(files(folder, ".pack").into_iter().max_by_key(|(_, bytes)| *bytes).context("there is no pack")?.0)
 }
 
@@ -85,11 +85,11 @@ async fn damage_that_cannot_be_repaired_is_reported_also_after_a_restart_until_i
     let config = cluster.host(1)?.config();
     let often = fs::read_to_string(&config)?;
     fs::write(&config, often.replace(OFTEN, "kept = 50\nlog_interval = \"0s\""))?;
-    let verdicts = files(&folder.path().join("_checks"), ".json");
+    let verdicts = verdicts_on_main(folder.path());
     cluster.start_host(1).await?;
     let message = until_condition(&cluster, "backup_damaged", true).await?;
     ensure!(message.contains("can be restored up to index"), "{message}");
-    ensure!(files(&folder.path().join("_checks"), ".json") == verdicts, "the host has checked again");
+    ensure!(verdicts_on_main(folder.path()) == verdicts, "the host has checked again");
     let metrics = http::get(cluster.host(1)?.addresses().http, "/metrics").await?.body;
     ensure!(metrics.contains("telegraft_backups_damaged 1\n"), "{metrics}");
 

@@ -2,6 +2,7 @@
 
 mod bundles;
 mod checks;
+mod cluster_files;
 mod copies;
 mod disaster;
 mod ends;

@@ -66,6 +66,12 @@ pub async fn until_condition(cluster: &Cluster, kind: &str, holds: bool) -> Resu
     .await
 }
 
+/// The files with the verdicts on the machine `main` in `backups.folder`, the oldest first.
+pub fn verdicts_on_main(folder: &Path) -> Vec<PathBuf> {
+    let all = files(&folder.join("_checks"), ".json").into_keys();
+    all.filter(|file| file.parent().is_some_and(|place| place.to_string_lossy().ends_with("-main"))).collect()
+}
+
 /// Waits until these files are gone.
 pub async fn until_removed<'a>(files: impl IntoIterator<Item = &'a PathBuf> + Clone) -> Result<()> {
     until("the removal", PATIENCE, async || {

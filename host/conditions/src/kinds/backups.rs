@@ -40,22 +40,22 @@ pub const BACKUP_LATE: Kind = Kind {
     alert_after: Duration::ZERO,
 };
 
-/// A backup or a segment that is still kept cannot be restored, but the newest state can.
+/// A file that is still kept cannot be restored, but the cluster's newest state can.
 pub const BACKUP_DAMAGED: Kind = Kind {
     name: "backup_damaged",
     severity: Severity::Warning,
-    summary: "Some of a machine's older backups or segments are damaged, and the cluster could not repair them.",
+    summary: "Older backups, segments or records are damaged, and the cluster could not repair them.",
     action: "Find out what has changed or removed files in `backups.folder`. `telegraft backup list` shows what you can \
              still restore. The condition ends when the damaged files are replaced or removed.",
     runbook: "docs/operating/backup-storage.md",
     alert_after: Duration::from_mins(15),
 };
 
-/// Damage has reached the newest state of a machine in the location.
+/// Damage has reached the newest state of a machine, or the newest records, in the location.
 pub const BACKUP_UNRESTORABLE: Kind = Kind {
     name: "backup_unrestorable",
     severity: Severity::Error,
-    summary: "A machine's newest backup, or a segment after it, is damaged.",
+    summary: "A machine's newest backup, a segment after it, or the newest file of the cluster's records is damaged.",
     action: "The host writes a new backup by itself. If the condition stays, run `telegraft backup` to another place, and \
              then find out what damages the files in `backups.folder`.",
     runbook: "docs/operating/backup-storage.md",

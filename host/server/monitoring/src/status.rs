@@ -117,7 +117,7 @@ impl<'m> Report<'m> {
     /// The status of this host, as `who` may see it. `machines` has those that `who` may see, by their groups.
     fn host_status(&self, who: &Who, machines: BTreeMap<u64, MachineStatus>, conditions: Conditions) -> HostStatus {
         let host = &self.machines.host;
-        let Conditions { mut list, margin } = conditions;
+        let Conditions { mut list, margin, checked_backups } = conditions;
         let sees_all = who.may_everywhere(host, Permission::Inspect);
         // A caller who may inspect some machine here learns what keeps the host from serving it, such as a stalled
         // disk. The host's other conditions, and the margin, may name any machine.
@@ -141,6 +141,7 @@ impl<'m> Report<'m> {
             memory: Some(crate::process::memory()),
             test_switches: switches::in_use(),
             margin: if sees_all { margin.map(Into::into) } else { None },
+            checked_backups: if sees_all { checked_backups } else { None },
             ..HostStatus::default()
         };
         listing::fill(&mut status, machines, &list, |group| host.machine_name(group), sees_all);

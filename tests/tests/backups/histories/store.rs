@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::script::{Damage, FileKind, Harm};
-use crate::backups::scheduled::files;
+use crate::backups::scheduled::{files, verdicts_on_main};
 
 /// The folder that `backups.folder` names, a branch in it, or a copy of either.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,7 +89,7 @@ impl Store {
 
     /// The newest verdict. Fails if there is none, or if a host replaces it in this moment.
     pub fn verdict(&self) -> Result<Verdict> {
-        let (file, _) = files(&self.0.join("_checks"), ".json").pop_last().context("there is no verdict")?;
+        let file = verdicts_on_main(&self.0).pop().context("there is no verdict")?;
         let stored: Value = serde_json::from_slice(&fs::read(file)?)?;
         Ok(Verdict {
             checked_us: stored["checked_us"].as_u64().context("no time")?,

@@ -127,6 +127,9 @@ pub async fn damage_backup(episode: &Episode<'_>) -> Result<()> {
     diary.until_archived().await?;
     diary.keep_writing(Duration::from_secs(2)).await;
     diary.until_backed_up().await?;
+    if stage.one_in(3) {
+        return damage_cluster_file(episode, diary).await;
+    }
     damage_object(episode, &diary)?;
     episode.during_fault(stage.pause(0..6_000)).await?;
 
@@ -168,6 +171,50 @@ pub async fn damage_backup(episode: &Episode<'_>) -> Result<()> {
     };
     stage.within(ROTATION_TIME, "a damaged backup stays", is_sound).await?;
     diary.discard().await
+}
+
+/// Drops the diary, and cuts off its newest backup or the newest records. A host must report that until the object is
+/// sound again.
+async fn damage_cluster_file(episode: &Episode<'_>, diary: Diary<'_>) -> Result<()> {
+    let Episode { stage, hosts, operator, .. } = episode;
+    let backups = backups(episode)?;
+    let objects = backups.bucket()?.objects();
+    let name = diary.name.clone();
+    diary.discard().await?;
+    let folder = stage.pick(&[name.as_str(), "_cluster"]);
+    let keys = objects.sizes(&backups.prefix_of(folder)).into_iter().map(|(key, _)| key);
+    let key =
+        keys.filter(|key| matches!(key.rsplit('.').next(), Some("tar" | "records"))).max().context("no object")?;
+    let file = key.rsplit('/').next().unwrap_or_default();
+    stage.note(format_args!("{key} is cut off"));
+    backups.expect_damage(folder);
+    backups.expect_damage(file);
+    let mut lost_end = Vec::new();
+    objects.damage(&key, |content| lost_end = content.split_off(10));
+    episode.during_fault(stage.pause(0..6_000)).await?;
+
+    let is_reported = async || {
+        let status = operator.attempt(stage.pick(&hosts.members()), "status").await?.document;
+        let names_file = |one: &Value| one["message"].as_str().is_some_and(|message| message.contains(file));
+        anyhow::Ok(conditions(&status).any(|one| one["kind"] == "backup_damaged" && names_file(one)))
+    };
+    let is_found = async || {
+        // Records are removed when newer ones have taken their place.
+        ensure!(is_reported().await? || objects.sizes(&key).is_empty(), "no condition names {file}");
+        Ok(())
+    };
+    // A host that takes the checks over must first find the files.
+    let time_max = CHECK_INTERVAL * 2 + RECOVERY;
+    stage.within(time_max, "no host reports damage to a file of the cluster", is_found).await?;
+    // This command fails while the newest records are damaged.
+    operator.insist(&format!("backup list {}", backups.location())).await?;
+
+    objects.damage(&key, |content| content.append(&mut lost_end));
+    let has_ended = async || {
+        ensure!(!is_reported().await?, "a condition names {file}");
+        Ok(())
+    };
+    stage.within(time_max, "a sound file of the cluster is reported as damaged", has_ended).await
 }
 
 /// Damages the largest pack of the diary, its newest backup or its newest segment.

@@ -1,6 +1,7 @@
 //! What features tell operators, through `telegraft status` and the console.
 
 use telegraft_conditions::{Condition, Margin};
+use telegraft_proto::v1::CheckedBackups;
 
 use super::Machine;
 
@@ -22,6 +23,8 @@ pub struct Problems {
     pub conditions: Vec<Condition>,
     /// How many more failures the cluster can take. Only healing sets it, for [`ReportScope::Host`].
     pub margin: Option<Margin>,
+    /// Up to which moments machines can be restored. Only backups set it, for [`ReportScope::Host`].
+    pub checked_backups: Option<CheckedBackups>,
 }
 
 impl Problems {

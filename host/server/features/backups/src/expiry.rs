@@ -23,7 +23,7 @@ use telegraft_server_controllers::{Controller, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
 
 use crate::{
-    place::{MachineLocation, SILENCE_MAX},
+    place::{MachineLocation, SILENCE_MAX, own_group_of},
     removal::tolerate_refusal,
     state::Backups,
 };
@@ -106,11 +106,8 @@ impl Expiry {
     ) -> anyhow::Result<()> {
         let listed = location.list().await?;
         let origins: BTreeSet<String> = listed.iter().filter_map(origin_of).collect();
-        let prefix = format!("{}.", self.host.cluster_prefix());
         for origin in origins {
-            let group = origin.strip_prefix(&prefix).and_then(|group| group.parse::<u64>().ok());
-            // A later group was created during the walk.
-            let Some(group) = group.filter(|group| *group <= state.last_group) else { continue };
+            let Some(group) = own_group_of(&origin, &self.host, state) else { continue };
             let place = MachineLocation { location: location.clone(), origin };
             let marker_name = format!("{END_PREFIX}{}", place.origin);
             let marker = listed.iter().find(|file| file.name == marker_name);
@@ -127,7 +124,7 @@ impl Expiry {
                 None if has_ended => location.write_empty(&marker_name).await?,
                 Some(_) if !has_ended => location.remove(&marker_name).await?,
                 Some(_) if self.has_expired(&listed, &place.origin) && !RestoreLease::is_held(root).await? => {
-                    let verdicts = record.is_none().then(|| Verdict::location(root, &place.origin));
+                    let verdicts = Verdict::location(root, &place.origin, name);
                     remove_next(&place, &listed, verdicts, progress).await?;
                 }
                 _ => {}
@@ -154,7 +151,7 @@ fn origin_of(file: &ListedFile) -> Option<String> {
 async fn remove_next(
     place: &MachineLocation,
     listed: &[ListedFile],
-    verdicts: Option<Location>,
+    verdicts: Location,
     progress: &Progress,
 ) -> anyhow::Result<()> {
     let is_backup = |name: &&String| StoredBackup::from_name(name).is_some_and(|backup| backup.origin == place.origin);
@@ -167,7 +164,7 @@ async fn remove_next(
         tracing::info!(origin = place.origin, "the backups of a machine that has ended have expired, and were removed");
         return Ok(());
     }
-    for inner in [place.archive(), packs_location(&place.location, &place.origin)].into_iter().chain(verdicts) {
+    for inner in [place.archive(), packs_location(&place.location, &place.origin), verdicts] {
         for file in inner.list_after("").await? {
             inner.remove(&file.name).await?;
             progress.advance();

@@ -9,6 +9,8 @@
 //! | `sharing` | whether the location gets whole files |
 //! | `packs`, `modules` | the files that backups share |
 //! | `checks`, `verdicts`, `repair` | the controller that reads all backups; what it has found; mending damage |
+//! | `cluster_checks`, `cluster_verdicts` | the same controller and findings for the records, and for former machines |
+//! | `check_rules`, `verdict_files` | the intervals and the pace of all checks; storing their verdicts |
 //! | `removal`, `expiry`, `module_removal` | the removal of old backups, of those of ended machines, and of unused modules |
 //! | `history`, `branch` | whether a file is this cluster's; where the cluster continues if one is not |
 //! | `chunks` | the chunks that backups give to a rebuild |
@@ -26,8 +28,11 @@
 pub mod archive;
 mod archive_state;
 mod branch;
+mod check_rules;
 mod checks;
 mod chunks;
+mod cluster_checks;
+mod cluster_verdicts;
 mod expiry;
 mod history;
 mod module_removal;
@@ -50,6 +55,7 @@ mod sources;
 mod state;
 mod timetable;
 pub mod unfinished_restores;
+mod verdict_files;
 mod verdicts;
 mod write;
 
@@ -67,8 +73,10 @@ use telegraft_server_cluster::machines::{
 
 pub use self::state::Backups;
 use self::{
+    check_rules::CheckRules,
     checks::Checks,
     chunks::BackupChunkSource,
+    cluster_checks::ClusterChecks,
     expiry::Expiry,
     module_removal::ModuleRemoval,
     needs::ArchiveNeeds,
@@ -95,9 +103,12 @@ impl Feature for Backups {
             workspace: machines.trial_workspace.clone(),
             controllers: controllers.clone(),
         });
-        controllers.start(Recorder::new(self.clone(), RecordsWriter::new(machines)));
+        let records_writer = RecordsWriter::new(machines);
+        controllers.start(Recorder::new(self.clone(), records_writer.clone()));
         controllers.start(ModuleRemoval::new(self.clone(), host.clone(), machines.directory.clone()));
-        controllers.start(Checks::new(self.clone(), host.clone(), sources, machines.modules.files.clone()));
+        let rules = Arc::new(CheckRules::new(&host.settings.backups));
+        controllers.start(ClusterChecks::new(self.clone(), machines, records_writer, rules.clone()));
+        controllers.start(Checks::new(self.clone(), host.clone(), sources, machines.modules.files.clone(), rules));
         if !host.settings.backups.expire_after.is_zero() {
             controllers.start(Expiry::new(self.clone(), host.clone(), machines.directory.clone()));
         }
@@ -135,6 +146,7 @@ impl Feature for Backups {
         match subject {
             ReportScope::Host => {
                 report::add_conditions(self, &machines.host.settings.backups, problems);
+                problems.checked_backups = report::checked_backups(self, &machines.host.directory.current());
                 archive::report(self, machines, problems);
             }
             ReportScope::Cluster => {

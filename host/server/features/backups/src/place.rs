@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
+use telegraft_directory::State;
 use telegraft_object_store::{
     FailureKind, ListedFile, Location,
     names::{ModuleUse, SegmentFile, StoredBackup, archive_location, machine_location},
@@ -164,6 +165,12 @@ impl MachineLocation {
         kept.sort_by_key(|kept| (kept.taken_at <= now, kept.taken_at, kept.index));
         kept
     }
+}
+
+/// The group that an origin names. `None` if it is that of another cluster, or of a group that was created after `state`.
+pub(super) fn own_group_of(origin: &str, host: &HostState, state: &State) -> Option<u64> {
+    let group = origin.strip_prefix(&host.cluster_prefix())?.strip_prefix('.')?.parse().ok()?;
+    (group <= state.last_group).then_some(group)
 }
 
 /// The backups to remove, of `all` with the oldest first. The newest `kept` regular ones stay. *Early* ones, which

@@ -89,6 +89,7 @@ impl Controller for Presence {
             self.backups.owners.has_tried.store(true, Relaxed);
             self.backups.scheduler.wake();
             self.backups.verdicts.trigger.wake();
+            self.backups.cluster_verdicts.trigger.wake();
             written.context("this host cannot write to backups.folder")?;
         }
         self.examine_tokens(&place).await?;

@@ -26,7 +26,6 @@ use telegraft_server_member::host::state::HostState;
 use tokio::task::spawn_blocking;
 
 use crate::{
-    modules::ModuleListing,
     place::{DRAFT_PREFIX, SILENCE_MAX, is_abandoned, put_file},
     records::records_for_backup,
     removal::tolerate_refusal,
@@ -70,8 +69,6 @@ pub(crate) struct Recorder {
     writer: RecordsWriter,
     /// `None` before the first look, and after a failure.
     last_check: Mutex<Option<LastCheck>>,
-    /// When the files of the records' modules were last read. Until then, when this host has started.
-    modules_read_at: Mutex<Instant>,
 }
 
 impl Controller for Recorder {
@@ -94,14 +91,13 @@ impl Controller for Recorder {
         }
         let version = self.version_of(&host.directory.current());
         let is_settled = |check: &LastCheck| check.compared == version && !self.is_look_due(check, version.index);
-        if last_check.as_ref().is_some_and(is_settled) && !self.are_modules_due() { Vec::new() } else { vec![()] }
+        if last_check.as_ref().is_some_and(is_settled) { Vec::new() } else { vec![()] }
     }
 
     async fn reconcile(&self, (): &(), progress: &Progress) -> anyhow::Result<Next> {
         let state = self.writer.host.directory.current();
         let compared = self.version_of(&state);
         let index = state.index;
-        let are_modules_due = self.are_modules_due();
         let known = self.last_check.lock().take().filter(|check| !self.is_look_due(check, index));
         let essentials = known.as_ref().map(|check| check.essentials.clone());
         let written = self.writer.write_if_missing(&self.backups, state, essentials.as_deref(), progress).await;
@@ -112,22 +108,13 @@ impl Controller for Recorder {
             }
             None => known.map(|check| LastCheck { compared, ..check }),
         };
-        if are_modules_due {
-            let mended = self.writer.mend_modules(&self.backups, progress).await;
-            mended.context("the modules of the cluster's records could not be checked")?;
-            *self.modules_read_at.lock() = Instant::now();
-        }
         Ok(Next::AtNextScan)
     }
 }
 
 impl Recorder {
     pub(crate) fn new(backups: Arc<Backups>, writer: RecordsWriter) -> Self {
-        Self { backups, writer, last_check: Mutex::new(None), modules_read_at: Mutex::new(Instant::now()) }
-    }
-
-    fn are_modules_due(&self) -> bool {
-        self.modules_read_at.lock().elapsed() >= self.writer.host.settings.backups.time_between_checks()
+        Self { backups, writer, last_check: Mutex::new(None) }
     }
 
     fn version_of(&self, state: &State) -> Version {
@@ -195,9 +182,9 @@ impl RecordsWriter {
         }
     }
 
-    /// Writes the records if the location lacks them, before the host stops.
-    pub(crate) async fn write_rest(&self, backups: &Backups) -> anyhow::Result<()> {
-        self.write_if_missing(backups, self.host.directory.current(), None, &Progress::default()).await.map(drop)
+    /// Writes the records unless the newest file in the location has them.
+    pub(crate) async fn write_now(&self, backups: &Backups, progress: &Progress) -> anyhow::Result<()> {
+        self.write_if_missing(backups, self.host.directory.current(), None, progress).await.map(drop)
     }
 
     /// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or
@@ -286,28 +273,6 @@ impl RecordsWriter {
             *remembered = Some(records.clone());
         }
         remembered.clone()
-    }
-
-    /// Reads the files of the modules that the records name, and writes those again that are damaged. No machine may have
-    /// such a module, so the checks of the machines do not cover it.
-    async fn mend_modules(&self, backups: &Backups, progress: &Progress) -> anyhow::Result<()> {
-        let Some(location) = backups.location() else { return Ok(()) };
-        let state = self.host.directory.current();
-        let host = self.host.clone();
-        let digests =
-            spawn_blocking(move || records::modules(&records::from_state(&state, |group| host.origin(group))));
-        let digests = digests.await?;
-        if digests.is_empty() {
-            return Ok(());
-        }
-        let listing = ModuleListing::list(&location, &self.host).await?;
-        for digest in digests.into_iter().filter(|digest| listing.has(digest)) {
-            let modules = self.modules.clone();
-            let module = spawn_blocking(move || modules.bytes(&digest)).await??;
-            tolerate_refusal(listing.ensure_stored(&backups.verified_modules, digest, module.into()).await, &mut None)?;
-            progress.advance();
-        }
-        Ok(())
     }
 
     /// Whether a majority confirms that the directory's log has no entry at this index, which a listed file names. Then

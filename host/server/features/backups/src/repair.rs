@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use telegraft_directory::ModuleFiles;
 use telegraft_object_store::{
-    FailureKind,
+    FailureKind, Location,
     names::{StoredBackup, packs_location},
     shared::{BackupContent, Donor, PackRepair, Recipe},
 };
@@ -36,23 +36,8 @@ impl Repair<'_> {
         modules: &ModuleFindings,
         files: &ModuleFiles,
     ) -> anyhow::Result<bool> {
-        let has_modules = self.mend_modules(modules, files).await?;
+        let has_modules = mend_modules(self.backups, self.host, &self.place.location.parent(), modules, files).await?;
         Ok(self.mend_packs(findings).await? || has_modules)
-    }
-
-    /// Writes the unusable modules that the directory still has.
-    async fn mend_modules(&self, modules: &ModuleFindings, files: &ModuleFiles) -> anyhow::Result<bool> {
-        let mut has_mended = false;
-        let verified = &self.backups.verified_modules;
-        for digest in modules.unusable().filter(|digest| self.host.directory.current().has_module(digest)) {
-            let files = files.clone();
-            let module = spawn_blocking(move || files.bytes(&digest)).await??;
-            verified.forget(&digest).await;
-            let listing = ModuleListing::list(&self.place.location.parent(), self.host).await?;
-            let stored = listing.ensure_stored(verified, digest, module.into()).await;
-            has_mended |= tolerate_refusal(stored, &mut None)?.is_some();
-        }
-        Ok(has_mended)
     }
 
     /// Copies the chunks that damaged backups have lost from the other backups. Has one recipe in memory at a time.
@@ -113,4 +98,26 @@ impl Repair<'_> {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Writes the unusable modules that the directory still has to the location of all machines. Returns whether it has
+/// written any.
+pub(crate) async fn mend_modules(
+    backups: &Backups,
+    host: &HostState,
+    root: &Location,
+    modules: &ModuleFindings,
+    files: &ModuleFiles,
+) -> anyhow::Result<bool> {
+    let mut has_mended = false;
+    let verified = &backups.verified_modules;
+    for digest in modules.unusable().filter(|digest| host.directory.current().has_module(digest)) {
+        let files = files.clone();
+        let module = spawn_blocking(move || files.bytes(&digest)).await??;
+        verified.forget(&digest).await;
+        let listing = ModuleListing::list(root, host).await?;
+        let stored = listing.ensure_stored(verified, digest, module.into()).await;
+        has_mended |= tolerate_refusal(stored, &mut None)?.is_some();
+    }
+    Ok(has_mended)
 }

@@ -10,13 +10,18 @@ use telegraft_conditions::{
     },
 };
 use telegraft_config::settings::{BackupSettings, format_roughly};
-use telegraft_object_store::{names::branch_name, verdict::Verdict};
+use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_object_store::{
+    names::{RECORDS_FOLDER, branch_name},
+    verdict::Verdict,
+};
+use telegraft_proto::v1::CheckedBackups;
 use telegraft_restore::points::{format_time, unix_micros};
 use telegraft_server_base::telemetry::page::Page;
 use telegraft_server_cluster::machines::problems::Problems;
 use telegraft_server_controllers::Controllers;
 
-use crate::{recorder, schedule, state::Backups, verdicts::CheckState};
+use crate::{cluster_verdicts::FileSet, recorder, schedule, state::Backups, verdicts::CheckState};
 
 /// Time beyond `backups.interval` after which a backup is late. An idle machine is asked every ten minutes whether it
 /// has changed, and a large backup takes a while.
@@ -39,6 +44,7 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
             overdue.push(state.name.clone());
         }
     });
+    add_damage_of_cluster_files(backups, problems);
     if let Some(machine) = overdue.first() {
         let message = format!(
             "the check of the backups of {} of this host's machines is overdue by more than {}, among them {machine}: \
@@ -73,8 +79,48 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
     }
 }
 
+/// Adds the conditions of the records, and of former machines. Those share one, because their names may be in use again.
+fn add_damage_of_cluster_files(backups: &Backups, problems: &mut Problems) {
+    let mut first_damage = None;
+    let mut damaged_count = 0_u64;
+    backups.cluster_verdicts.for_each(|files, verdict| match files {
+        FileSet::Records => problems.conditions.extend(damage_of_records(verdict)),
+        FileSet::FormerMachine(_) if verdict.damaged.is_empty() => {}
+        FileSet::FormerMachine(_) => {
+            damaged_count += 1;
+            first_damage = first_damage.take().or_else(|| describe_damage(verdict, "former machine"));
+        }
+    });
+    if let Some(damage) = first_damage {
+        let others = match damaged_count - 1 {
+            0 => String::new(),
+            count => format!(". {count} more dropped, replaced or renamed machines have damaged backups"),
+        };
+        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Cluster, format!("{damage}{others}")));
+    }
+}
+
+/// The condition of the cluster's records, if some of their files are damaged.
+fn damage_of_records(verdict: &Verdict) -> Option<Condition> {
+    let (file, why) = verdict.damaged.last_key_value()?;
+    let others = match verdict.damaged.len() - 1 {
+        0 => String::new(),
+        count => format!(", and neither can {count} more"),
+    };
+    let message = format!("the file {RECORDS_FOLDER}/{file} with the cluster's records cannot be used ({why}){others}");
+    let kind = if verdict.is_newest_damaged { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
+    Some(Condition::new(kind, Subject::Cluster, message))
+}
+
 /// The condition of a machine whose files are damaged.
 fn damage(verdict: &Verdict) -> Option<Condition> {
+    let message = describe_damage(verdict, "machine")?;
+    let kind = if verdict.is_newest_damaged { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
+    Some(Condition::new(kind, Subject::Machine(verdict.machine.clone()), message))
+}
+
+/// Says which files of a machine are damaged, and what is left. `noun` says what the machine is.
+fn describe_damage(verdict: &Verdict, noun: &str) -> Option<String> {
     let (file, why) = verdict.damaged.last_key_value()?;
     let machine = &verdict.machine;
     let others = match verdict.damaged.len() - 1 {
@@ -85,9 +131,7 @@ fn damage(verdict: &Verdict) -> Option<Condition> {
         None => "No backup of it can be restored".to_owned(),
         Some(state) => format!("It can be restored up to index {} ({})", state.index, format_time(state.until_us)),
     };
-    let message = format!("the backup file {file} of the machine {machine} is damaged ({why}){others}. {reach}");
-    let kind = if verdict.is_newest_damaged { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
-    Some(Condition::new(kind, Subject::Machine(machine.clone()), message))
+    Some(format!("the backup file {file} of the {noun} {machine} is damaged ({why}){others}. {reach}"))
 }
 
 /// The condition of a machine with files in a cold storage class.
@@ -124,6 +168,22 @@ fn lateness(machine: String, current_at: SystemTime, interval: Duration) -> Opti
     Some(Condition::new(&BACKUP_LATE, Subject::Host, message).since(current_at + interval + LATE_AFTER))
 }
 
+/// Up to which moments the checks of this host have shown that the machines in `state` can be restored. `None` if it
+/// writes no backups.
+pub(crate) fn checked_backups(backups: &Backups, state: &State) -> Option<CheckedBackups> {
+    backups.root.as_ref()?;
+    let machine_count = state.machines.keys().filter(|group| **group != DIRECTORY_GROUP).count() as u64;
+    let mut checked = CheckedBackups { machine_count, ..CheckedBackups::default() };
+    backups.verdicts.for_each(|check| {
+        if let Some(restorable) = check.verdict.as_ref().and_then(|verdict| verdict.restorable)
+            && state.machines.contains_key(&check.group)
+        {
+            checked.checked_to_us.insert(check.group, restorable.until_us);
+        }
+    });
+    Some(checked)
+}
+
 /// Adds the metrics of the backups that this host looks after.
 pub(crate) fn add_metrics(backups: &Backups, controllers: &Controllers, page: &mut Page) {
     // The clock may have been set back.
@@ -139,6 +199,7 @@ pub(crate) fn add_metrics(backups: &Backups, controllers: &Controllers, page: &m
         let age = until_us.map_or_else(|| state.owned_since.elapsed(), age_of);
         restorable_age = restorable_age.max(age);
     });
+    backups.cluster_verdicts.for_each(|_, verdict| damaged_count += u64::from(!verdict.damaged.is_empty()));
     page.add_rows([
         ("backups_damaged", "Machines of which the last check has found a damaged backup or segment.", damaged_count),
         (

@@ -16,8 +16,8 @@ use telegraft_server_outside::keys::KeyFile;
 use tokio::sync::OnceCell;
 
 use crate::{
-    archive_state::ArchiveLedger, branch::Branch, modules::VerifiedModules, needs::ArchiveNeeds, owners::Owners,
-    timetable::Timetable, verdicts::Verdicts,
+    archive_state::ArchiveLedger, branch::Branch, cluster_verdicts::ClusterVerdicts, modules::VerifiedModules,
+    needs::ArchiveNeeds, owners::Owners, timetable::Timetable, verdicts::Verdicts,
 };
 
 /// The longest pause before failed work in the location is tried again, unless `backups.interval` is shorter.
@@ -39,6 +39,7 @@ pub struct Backups {
     /// Wakes the controller that writes backups.
     pub(super) scheduler: Trigger,
     pub(super) verdicts: Verdicts,
+    pub(super) cluster_verdicts: ClusterVerdicts,
     pub(super) archives: PerMachine<ArchiveNeeds>,
     pub(super) archive_ledger: ArchiveLedger,
     pub(super) verified_modules: VerifiedModules,
@@ -65,6 +66,7 @@ impl Backups {
             timetable: Timetable::default(),
             scheduler: Trigger::default(),
             verdicts: Verdicts::default(),
+            cluster_verdicts: ClusterVerdicts::default(),
             archives: PerMachine::default(),
             archive_ledger: ArchiveLedger::default(),
             verified_modules: VerifiedModules::default(),
@@ -113,6 +115,7 @@ impl Backups {
     pub(super) fn forget_files(&self) {
         self.timetable.request_all();
         self.verdicts.suspect_all();
+        self.cluster_verdicts.clear();
         self.scheduler.wake();
     }
 

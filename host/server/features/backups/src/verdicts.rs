@@ -22,7 +22,7 @@ pub(crate) struct Verdicts {
 /// What this host knows of the checks of one machine.
 #[derive(Clone)]
 pub(crate) struct CheckState {
-    group: u64,
+    pub group: u64,
     /// The machine's name and the location's branch, for which all of this holds.
     pub name: String,
     pub branch: u64,

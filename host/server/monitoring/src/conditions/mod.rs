@@ -19,6 +19,7 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::SystemTime};
 
 use parking_lot::Mutex;
 use telegraft_conditions::Margin;
+use telegraft_proto::v1::CheckedBackups;
 use telegraft_server_cluster::machines::{Machine, Machines, problems::ReportScope};
 
 use self::onsets::Onsets;
@@ -32,6 +33,8 @@ pub(crate) struct Conditions {
     pub list: Vec<Reported>,
     /// How many more failures the cluster can take. `None` until this host knows the cluster's machines.
     pub margin: Option<Margin>,
+    /// Up to which moments machines can be restored. `None` if this host writes no backups.
+    pub checked_backups: Option<CheckedBackups>,
 }
 
 impl Conditions {
@@ -64,6 +67,6 @@ impl Conditions {
         let is_unexamined = |group| !examined_groups.contains(&group) && machines.running.by_group(group).is_some();
         ONSETS.lock().date(&mut list, is_unexamined, SystemTime::now());
         list.sort_by_key(|reported| Reverse(reported.condition.kind.severity));
-        Self { list, margin: of_features.margin }
+        Self { list, margin: of_features.margin, checked_backups: of_features.checked_backups }
     }
 }

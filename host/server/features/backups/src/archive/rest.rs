@@ -90,7 +90,8 @@ impl<'a> Archiver<'a> {
         if self.backups.archive_location().is_none() {
             return;
         }
-        let written = timeout_at(deadline.into(), RecordsWriter::new(self.machines).write_rest(self.backups)).await;
+        let writer = RecordsWriter::new(self.machines);
+        let written = timeout_at(deadline.into(), writer.write_now(self.backups, &Progress::default())).await;
         if let Err(error) = written.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW))) {
             tracing::warn!(error = chain(&*error), "backups.folder may lack the newest records of the cluster");
         }

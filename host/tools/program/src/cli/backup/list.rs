@@ -22,7 +22,7 @@ use telegraft_restore::{
 use super::{
     failures::{escape_line, restore_failure, unusable_backup_failure},
     reading::warn_if_forked,
-    records::describe_counts,
+    records::{describe_counts, describe_damaged_records},
 };
 
 /// Shows what can be restored from `backups.folder`, or from the folder of one machine in it.
@@ -172,6 +172,18 @@ fn describe_end(tenure: &Tenure, all: &[Tenure]) -> String {
     }
 }
 
+/// A line for each file of the cluster's records that the hosts' last check has found damaged, and that is still there.
+async fn read_damaged_records(written: &ClusterBackups<'_>) -> Vec<String> {
+    match written.verdict_on_records().await {
+        Ok(Some(mut verdict)) => {
+            verdict.damaged.retain(|name, _| written.files.iter().any(|file| file.name() == *name));
+            describe_damaged_records(&verdict).map(escape_line).collect()
+        }
+        Ok(None) => Vec::new(),
+        Err(why) => vec![format!("the last check of the records cannot be read: {why:#}")],
+    }
+}
+
 /// Returns the JSON of one cluster. Without `--json`, also prints its table.
 async fn list_cluster(written: &ClusterBackups<'_>, output: Output) -> anyhow::Result<Value> {
     let present = written.machines(None);
@@ -207,6 +219,7 @@ async fn list_cluster(written: &ClusterBackups<'_>, output: Output) -> anyhow::R
     let name = records.map(|records| &records.name);
     let saved = written.files.last().map(|file| format_time(file.time_us));
     let checked = cluster_checked_us(&lines);
+    let damaged_records = read_damaged_records(written).await;
     if !output.json {
         let named = name.map(|name| format!(" ({})", escape_line(name))).unwrap_or_default();
         output.line(&format!("the cluster {}{named} has {count}", escape_line(written.cluster)));
@@ -219,12 +232,12 @@ async fn list_cluster(written: &ClusterBackups<'_>, output: Output) -> anyhow::R
             None => "it has saved no records, so some of these machines may have been dropped\n".to_owned(),
         });
         output.print_table(&table);
-        lines.iter().flat_map(|line| &line.unreadable).for_each(|why| output.line(why));
+        lines.iter().flat_map(|line| &line.unreadable).chain(&damaged_records).for_each(|why| output.line(why));
         output.line("");
     }
     Ok(json!({
         "origin": written.cluster, "name": name, "records": records.map(counts), "records_time": saved, "machines": machines,
-        "checked_to": checked.ok().map(format_time),
+        "checked_to": checked.ok().map(format_time), "damaged_records": damaged_records,
     }))
 }
 

@@ -14,6 +14,7 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_directory::{ClusterFeature, records};
+use telegraft_object_store::verdict::Verdict;
 use telegraft_proto::{
     internal::ClusterRecords,
     v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
@@ -205,4 +206,9 @@ impl RecordsReport {
         let line = |record: &RestoredRecord| format!("the {} {}: {}", record.kind, record.name, record.reason);
         self.with_result(restored_record::Result::Refused).map(|record| one_line(&line(record)).into_owned()).collect()
     }
+}
+
+/// A line for each file of records that a check has found damaged.
+pub fn describe_damaged_records(verdict: &Verdict) -> impl Iterator<Item = String> {
+    verdict.damaged.iter().map(|(file, why)| format!("the records {file} cannot be used: {why}"))
 }

@@ -12,7 +12,7 @@ use telegraft_cli_base::{
 use telegraft_object_store::{
     FailureKind, Location,
     bundles::BundleCache,
-    names::{StoredBackup, is_machine_folder, machine_of_location},
+    names::{RecordsFile, StoredBackup, is_machine_folder, machine_of_location, records_location},
 };
 use telegraft_restore::{
     check::{Checker, Findings, ModuleFindings, check_records},
@@ -24,6 +24,7 @@ use telegraft_restore::{
 use super::{
     failures::{escape_line, restore_failure, unusable_backup_failure},
     reading::with_backups_held,
+    records::describe_damaged_records,
     show::show,
 };
 
@@ -92,8 +93,21 @@ async fn check_location(place: &Path) -> anyhow::Result<CheckedLocation> {
     for folder in folders {
         checked.machines.extend(check_folder(&location.within(&folder), &folder, &mut modules, &bundles).await?);
     }
-    checked.damaged_records = check_records(&location).await?;
+    checked.damaged_records = find_damaged_records(&location, &mut modules).await?;
     Ok(checked)
+}
+
+/// Checks the records of all clusters in the location. Returns a line for each file that cannot be used.
+async fn find_damaged_records(location: &Location, modules: &mut ModuleFindings) -> anyhow::Result<Vec<String>> {
+    let listed = records_location(location).list_after("").await?;
+    let clusters: BTreeSet<String> =
+        listed.iter().filter_map(|file| RecordsFile::from_name(&file.name)).map(|file| file.cluster).collect();
+    let mut lines = Vec::new();
+    for cluster in clusters {
+        let verdict = check_records(location, &cluster, modules, Arc::new(|_| Duration::ZERO)).await?;
+        lines.extend(verdict.iter().flat_map(describe_damaged_records));
+    }
+    Ok(lines)
 }
 
 /// Checks each origin in the folder of one machine.

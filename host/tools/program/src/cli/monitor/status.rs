@@ -10,8 +10,9 @@
 //! | `hosts`, `members`, `machine` | the conditions that only the command can find |
 //! | `verdict` | the list of all conditions, and the exit code |
 //! | `lines`, `table`, `json` | the conditions in words; the output for people, and for programs |
-//! | `margin`, `memory`, `controllers`, `may_stop` | one further topic each |
+//! | `backups`, `margin`, `memory`, `controllers`, `may_stop` | one further topic each |
 
+mod backups;
 mod controllers;
 mod finding;
 mod hosts;

@@ -7,6 +7,7 @@ use telegraft_cli_base::modules::info_json;
 use telegraft_proto::v1::{CallSummary, MachineStatus};
 
 use super::{
+    backups::BackupSummary,
     finding::Finding,
     lines::{Line, Lines},
     margin, memory,
@@ -43,7 +44,7 @@ pub fn as_json(replies: &[HostReply], verdict: &Verdict) -> Value {
         "ok": verdict.exit().is_none(), "leader": verdict.shown.leader, "troubles": texts(troubles),
         "notes": texts(notes), "conditions": verdict.findings.iter().map(condition_json).collect::<Vec<_>>(),
         "conditions_omitted": verdict.omitted, "margin": verdict.margin.as_ref().map(margin::to_json),
-        "hosts": hosts,
+        "backups": verdict.backups.as_ref().map(BackupSummary::to_json), "hosts": hosts,
     })
 }
 

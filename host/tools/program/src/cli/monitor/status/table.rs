@@ -7,6 +7,7 @@ use telegraft_cli_base::output::{Output, format_count, number_cell, short_digest
 use telegraft_proto::v1::{HostStatus, Role};
 
 use super::{
+    backups::BackupSummary,
     finding::Finding,
     lines::Lines,
     margin,
@@ -53,6 +54,7 @@ pub fn print(replies: &[HostReply], verdict: &Verdict, digest: bool, output: Out
     output.print_table(&table);
     let mut below = Lines::of(verdict).rows();
     below.extend(describe_machine_counts(replies));
+    below.extend(verdict.backups.as_ref().map(BackupSummary::describe));
     below.extend(verdict.margin.as_ref().map(margin::describe));
     if !below.is_empty() {
         output.line(&format!("\n{}", below.join("\n")));

@@ -7,6 +7,7 @@ use telegraft_conditions::kinds::command::MACHINE_UNKNOWN;
 use telegraft_proto::v1::Margin;
 
 use super::{
+    backups::BackupSummary,
     finding::Finding,
     hosts::{self, HostView},
     machine::{self, MachineView},
@@ -30,6 +31,8 @@ pub struct Verdict {
     pub leaderless: Vec<String>,
     /// The least margin that any host reports.
     pub margin: Option<Margin>,
+    /// Up to which moment the cluster can be restored. `None` if no host reports scheduled backups.
+    pub backups: Option<BackupSummary>,
     /// Whether any host has answered.
     pub has_answer: bool,
 }
@@ -72,6 +75,7 @@ impl Verdict {
             shown: shown_view,
             leaderless,
             margin: margin::least(&answers),
+            backups: BackupSummary::from_answers(&answers),
             has_answer: !answers.is_empty(),
         }
     }

@@ -1,0 +1,262 @@
+//! The controller that reads the files in `backups.folder` that belong to no present machine: the cluster's records, and
+//! the backups of former machines. Of the hosts that share the location, [one](crate::owners) does so.
+//!
+//! A former machine gets no new backup, so a repair has only its other backups and the directory's modules to draw on.
+
+use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
+
+use anyhow::Context as _;
+use telegraft_directory::{DIRECTORY_GROUP, ModuleFiles, State};
+use telegraft_object_store::{
+    FailureKind, Location,
+    names::{RECORDS_FOLDER, StoredBackup, is_machine_folder, machine_location, machine_of_location},
+    verdict::Verdict,
+};
+use telegraft_restore::{
+    check::{Checker, REQUEST_BYTES, check_records},
+    points::unix_micros,
+};
+use telegraft_server_cluster::machines::{DirectoryHandle, Machines};
+use telegraft_server_controllers::{Controller, Next, Progress, Spec};
+use telegraft_server_member::host::state::HostState;
+
+use crate::{
+    check_rules::CheckRules,
+    cluster_verdicts::{FileSet, LastCheck, MachineName, Task},
+    place::{MachineLocation, own_group_of},
+    recorder::RecordsWriter,
+    removal::later,
+    repair::{Repair, mend_modules},
+    state::Backups,
+    verdict_files::{log_new_damage, remove_verdicts, store_verdict},
+};
+
+/// Finds and checks the files that belong to no present machine.
+pub(crate) struct ClusterChecks {
+    backups: Arc<Backups>,
+    host: Arc<HostState>,
+    directory: DirectoryHandle,
+    module_files: ModuleFiles,
+    records_writer: RecordsWriter,
+    rules: Arc<CheckRules>,
+}
+
+/// What one step works with.
+struct Step<'a> {
+    branch: u64,
+    /// The location of all machines in that branch.
+    root: Location,
+    progress: &'a Progress,
+}
+
+/// The result of reading a [`FileSet`] once, and of trying to repair it.
+struct Reading {
+    verdict: Verdict,
+    /// Whether the repair has written any file.
+    repair: anyhow::Result<bool>,
+}
+
+impl Controller for ClusterChecks {
+    type Key = Task;
+
+    fn spec(&self) -> Spec {
+        self.rules.spec("backup_cluster_checks", &self.backups.cluster_verdicts.trigger)
+    }
+
+    fn keys(&self) -> Vec<Task> {
+        let verdicts = &self.backups.cluster_verdicts;
+        let has_forked = self.directory.replica.group.status.has_forked();
+        if has_forked || !self.backups.owners.division(&self.host).has_cluster_files() {
+            verdicts.clear();
+            return Vec::new();
+        }
+        let state = self.host.directory.current();
+        let records = state.machines.values().filter(|record| record.group != DIRECTORY_GROUP);
+        let present = records.map(|record| MachineName { group: record.group, name: record.name.clone() });
+        verdicts.set_machines(present.collect(), self.backups.branch())
+    }
+
+    async fn reconcile(&self, task: &Task, progress: &Progress) -> anyhow::Result<Next> {
+        let branch = self.backups.branch();
+        let Some(root) = self.backups.location_of_branch(branch) else { return Ok(Next::AtNextScan) };
+        let step = Step { branch, root, progress };
+        let outcome = match task {
+            Task::Search => self.search(&step).await.context("the backups of former machines could not be listed"),
+            Task::Check(files) => self.check_if_due(&step, files).await.with_context(|| match files {
+                FileSet::Records => "the backups of the cluster's records could not be checked".to_owned(),
+                FileSet::FormerMachine(machine) => {
+                    format!("the backups of the former machine {} could not be checked", machine.name)
+                }
+            }),
+        };
+        outcome.inspect_err(|_| self.backups.owners.note_failure())?;
+        Ok(Next::AtNextScan)
+    }
+}
+
+impl ClusterChecks {
+    pub(crate) fn new(
+        backups: Arc<Backups>,
+        machines: &Machines,
+        records_writer: RecordsWriter,
+        rules: Arc<CheckRules>,
+    ) -> Self {
+        Self {
+            backups,
+            host: machines.host.clone(),
+            directory: machines.directory.clone(),
+            module_files: machines.modules.files.clone(),
+            records_writer,
+            rules,
+        }
+    }
+
+    /// Lists the folders of all machines. That of a present machine may have the backups of one that it has replaced.
+    async fn search(&self, step: &Step<'_>) -> anyhow::Result<()> {
+        let started_at = SystemTime::now();
+        let verdicts = &self.backups.cluster_verdicts;
+        let state = self.host.directory.current();
+        let pace = self.rules.pace(step.progress);
+        let mut first_error = None;
+        for folder in step.root.list_children().await? {
+            if !is_machine_folder(&folder) || folder == "lost+found" {
+                continue;
+            }
+            // A failing folder must not hide the others.
+            match self.former_machines_in(&step.root, &folder, &state).await {
+                Ok(machines) => verdicts.add_former_machines(step.branch, machines),
+                Err(error) if FailureKind::of(&error) == FailureKind::Missing => {}
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+            tokio::time::sleep(pace(REQUEST_BYTES)).await;
+        }
+        first_error.map_or(Ok(()), Err)?;
+        verdicts.plan_search(step.branch, later(started_at, self.rules.interval));
+        Ok(())
+    }
+
+    /// The machines of this cluster that have backups in a folder, but no longer its name.
+    async fn former_machines_in(
+        &self,
+        root: &Location,
+        folder: &str,
+        state: &State,
+    ) -> anyhow::Result<Vec<MachineName>> {
+        let name = machine_of_location(folder);
+        let listed = root.within(folder).list().await?;
+        let backups = listed.iter().filter_map(|file| StoredBackup::from_name(&file.name));
+        let mut groups: BTreeSet<u64> =
+            backups.filter_map(|backup| own_group_of(&backup.origin, &self.host, state)).collect();
+        groups.retain(|group| state.machines.get(group).is_none_or(|record| record.name != name));
+        Ok(groups.into_iter().map(|group| MachineName { group, name: name.clone() }).collect())
+    }
+
+    /// Checks and repairs the files, unless the location has a recent verdict that this host has not read.
+    async fn check_if_due(&self, step: &Step<'_>, files: &FileSet) -> anyhow::Result<()> {
+        let verdicts = &self.backups.cluster_verdicts;
+        let origin = self.origin_of(files);
+        let earlier = match verdicts.last_check(files) {
+            Some(last) => last.verdict,
+            None => {
+                let stored = Verdict::read(&step.root, &origin, folder_name_of(files)).await?.map(Arc::new);
+                if let Some(due_at) = stored.as_ref().map(|stored| self.rules.due_after(stored)) {
+                    verdicts.set_last_check(step.branch, files, LastCheck { due_at, verdict: stored.clone() });
+                    if due_at > SystemTime::now() {
+                        return Ok(());
+                    }
+                }
+                stored
+            }
+        };
+        let Some(mut reading) = self.read_and_repair(step, files).await? else {
+            return self.forget(step, files).await;
+        };
+        log_new_damage(earlier.as_deref(), &reading.verdict);
+        if matches!(reading.repair, Ok(true)) {
+            reading = self.read_and_repair(step, files).await?.unwrap_or(reading);
+        }
+        let verdict = Arc::new(reading.verdict);
+        let stored = store_verdict(&step.root, &self.host, &origin, &verdict).await;
+        let outcome = stored.and(reading.repair).map(drop);
+        // Damage is reported also if the step fails, which then stays due.
+        let due_at = if outcome.is_ok() { self.rules.due_after(&verdict) } else { SystemTime::UNIX_EPOCH };
+        verdicts.set_last_check(step.branch, files, LastCheck { due_at, verdict: Some(verdict) });
+        outcome
+    }
+
+    /// Ends the check of files of which the location has none.
+    async fn forget(&self, step: &Step<'_>, files: &FileSet) -> anyhow::Result<()> {
+        let verdicts = &self.backups.cluster_verdicts;
+        let place = Verdict::location(&step.root, &self.origin_of(files), folder_name_of(files));
+        remove_verdicts(&place, None).await?;
+        place.remove_if_empty().await;
+        match files {
+            FileSet::Records => {
+                let due_at = later(SystemTime::now(), self.rules.interval);
+                verdicts.set_last_check(step.branch, files, LastCheck { due_at, verdict: None });
+            }
+            FileSet::FormerMachine(_) => verdicts.remove(step.branch, files),
+        }
+        Ok(())
+    }
+
+    /// `None` if the location has no such files.
+    async fn read_and_repair(&self, step: &Step<'_>, files: &FileSet) -> anyhow::Result<Option<Reading>> {
+        let checked_us = unix_micros(SystemTime::now());
+        let mut reading = match files {
+            FileSet::Records => self.read_records(step).await?,
+            FileSet::FormerMachine(machine) => self.read_former_machine(step, machine).await?,
+        };
+        if let Some(Reading { verdict, .. }) = &mut reading {
+            folder_name_of(files).clone_into(&mut verdict.machine);
+            verdict.checked_us = checked_us;
+        }
+        Ok(reading)
+    }
+
+    async fn read_records(&self, step: &Step<'_>) -> anyhow::Result<Option<Reading>> {
+        let mut modules = self.rules.known_modules();
+        let pace = self.rules.pace(step.progress);
+        let Some(verdict) = check_records(&step.root, &self.host.cluster_prefix(), &mut modules, pace).await? else {
+            return Ok(None);
+        };
+        self.rules.remember_modules(&modules);
+        let mut repair = mend_modules(&self.backups, &self.host, &step.root, &modules, &self.module_files).await;
+        if verdict.is_newest_damaged {
+            let written = self.records_writer.write_now(&self.backups, step.progress).await;
+            repair = written.and(repair).map(|_| true);
+        }
+        Ok(Some(Reading { verdict, repair }))
+    }
+
+    async fn read_former_machine(&self, step: &Step<'_>, machine: &MachineName) -> anyhow::Result<Option<Reading>> {
+        let location = machine_location(&step.root, &machine.name);
+        let place = MachineLocation { location, origin: self.host.origin(machine.group) };
+        if place.backups_if_any().await?.is_empty() {
+            return Ok(None);
+        }
+        let mut modules = self.rules.known_modules();
+        let pace = self.rules.pace(step.progress);
+        let findings = Checker::new(&place.location, &place.origin, &mut modules, pace.clone()).run().await?;
+        self.rules.remember_modules(&modules);
+        let repair = Repair { backups: &self.backups, host: &self.host, place: &place, pace };
+        let repair = repair.run(&findings, &modules, &self.module_files).await;
+        Ok(Some(Reading { verdict: findings.verdict, repair }))
+    }
+
+    /// The origin under which the verdict on the files is stored.
+    fn origin_of(&self, files: &FileSet) -> String {
+        match files {
+            FileSet::Records => self.host.cluster_prefix(),
+            FileSet::FormerMachine(machine) => self.host.origin(machine.group),
+        }
+    }
+}
+
+/// The name under which the verdict on the files is stored.
+fn folder_name_of(files: &FileSet) -> &str {
+    match files {
+        FileSet::Records => RECORDS_FOLDER,
+        FileSet::FormerMachine(machine) => &machine.name,
+    }
+}
