@@ -383,7 +383,11 @@ impl Cluster {
             if tried {
                 let mut since = self.activations().await.into_iter().filter(|module| module.activated_index > before);
                 if let Some(module) = since.find(|module| module.digest.starts_with(digest)) {
-                    return Ok(ActivatedModule { index: module.activated_index, module: Some(module) });
+                    return Ok(ActivatedModule {
+                        index: module.activated_index,
+                        module: Some(module),
+                        pending_work: None,
+                    });
                 }
             }
             tried = true;

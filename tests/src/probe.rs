@@ -11,6 +11,8 @@ use wit_parser::Resolve;
 
 use crate::{client::HostClient, polling::PATIENCE};
 
+const TEMPLATE: &str = include_str!("probe.wat");
+
 /// A method that runs the SQL in its payload. The reply is the module's version.
 pub const RUN: &str = "run/Sql";
 /// A method that does nothing. The reply is the module's version.
@@ -51,9 +53,38 @@ impl Probe {
     ///
     /// If `probe.wat` does not match the WIT.
     pub fn build(&self) -> Result<Vec<u8>> {
+        self.build_from(TEMPLATE)
+    }
+
+    /// Builds a component whose `init` only records its newest migration, as a guest library does. The migration has
+    /// the module's version as its name.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::build`].
+    pub fn build_with_named_migration(&self) -> Result<Vec<u8>> {
+        let init = "CREATE TABLE telegraft_migrations AS SELECT ?1 AS module, ?2 AS position, ?3 AS name";
+        // Each parameter has a tag, and then an integer, or the address and the length of a text.
+        let run_with_params = "
+            (i64.store (i32.const 0x400) (i64.const 3))
+            (i32.store (i32.const 0x408) (i32.const 0x1000))
+            (i32.store (i32.const 0x40c) (i32.const {name_len}))
+            (i64.store (i32.const 0x410) (i64.const 1))
+            (i64.store (i32.const 0x418) (i64.const {schema}))
+            (i64.store (i32.const 0x420) (i64.const 3))
+            (i32.store (i32.const 0x428) (i32.const 0x1100))
+            (i32.store (i32.const 0x42c) (i32.const {version_len}))
+            (call $execute (i32.const 0x2000) (i32.const {init_len}) (i32.const 0x400) (i32.const 3) (i32.const 0x100))
+            (if (i32.load8_u (i32.const 0x100)) (then (return (call $failure (i32.const 0x10c)))))
+            (call $ok (i32.const 0) (i32.const 0))";
+        let template = TEMPLATE.replace("(call $run (i32.const 0x2000) (i32.const {init_len}))", run_with_params);
+        Self { init, ..*self }.build_from(&template)
+    }
+
+    fn build_from(&self, template: &str) -> Result<Vec<u8>> {
         let escaped = |text: &str| text.bytes().map(|byte| format!("\\{byte:02x}")).collect::<String>();
         let downgrade = self.downgrade.unwrap_or_default();
-        let mut text = include_str!("probe.wat").replace("{schema}", &self.schema.to_string());
+        let mut text = template.replace("{schema}", &self.schema.to_string());
         for (word, value) in
             [("name", self.name), ("version", self.version), ("init", self.init), ("downgrade", downgrade)]
         {

@@ -220,7 +220,12 @@ fn rollout(u: &mut Unstructured<'_>) -> Result<Body> {
         _ => {
             let failed =
                 vec![FailedMachines { groups: vec![id(u)?], reason: name(u)?, are_unavailable: u.arbitrary()? }];
-            let outcomes = Some(RolloutOutcomes { changed: vec![id(u)?], unchanged: vec![id(u)?], failed });
+            let outcomes = Some(RolloutOutcomes {
+                changed: vec![id(u)?],
+                unchanged: vec![id(u)?],
+                failed,
+                ..RolloutOutcomes::default()
+            });
             let turn = u.int_in_range(0..=32)?;
             let stage = u.int_in_range(0..=5)?;
             Body::ReportRollout(ReportRollout { number, turn, outcomes, stage, ..ReportRollout::default() })

@@ -9,7 +9,7 @@ use telegraft_proto::{
     internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as RolloutState},
 };
 
-use crate::{cluster_modules::prefix_covers, state::State};
+use crate::{cluster_modules::prefix_covers, features::ClusterFeature, state::State};
 
 /// Maximum length of a reason, in bytes.
 pub const REASON_BYTES_MAX: usize = 1 << 10;
@@ -143,6 +143,11 @@ impl State {
     pub(crate) fn add_outcomes(&self, rollout: &mut RolloutRecord, reported: &RolloutOutcomes) {
         let pending = self.machine_outcomes(rollout).filter(|(_, reached)| *reached == MachineOutcome::Pending);
         let mut pending: BTreeSet<u64> = pending.map(|(machine, _)| machine.group).collect();
+        if self.supports(ClusterFeature::DataLossChecks) {
+            for work in reported.pending_work.iter().filter(|work| pending.contains(&work.group)) {
+                rollout.outcomes.get_or_insert_default().pending_work.push(*work);
+            }
+        }
         let lists = [(&reported.changed, MachineOutcome::Changed), (&reported.unchanged, MachineOutcome::Unchanged)];
         for (groups, reached) in
             lists.into_iter().chain(reported.failed.iter().map(|one| (&one.groups, outcome_of_failure(one))))

@@ -16,7 +16,7 @@
 //! | `submission` | what a new revision takes from the cluster, and whether it is needed |
 //! | `observed` | the cluster's state |
 //! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
-//! | `trials`, `data_losses` | the dry runs of modules, and the verdict on them |
+//! | `trials`, `data_losses`, `pending_work` | the dry runs of modules, and the verdict on them |
 //! | `differences`, `text` | texts for people |
 
 #![forbid(unsafe_code)]
@@ -28,6 +28,7 @@ pub mod file;
 mod history;
 mod manifest;
 mod observed;
+mod pending_work;
 mod plan;
 mod request;
 mod steps;
@@ -40,6 +41,7 @@ pub use differences::differences;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use manifest::check_manifest;
 pub use observed::{ObservedCluster, ObservedMachine};
+pub use pending_work::{describe_pending_work, pending_work_refusal};
 pub use plan::{Plan, catch_up, drift, plan};
 pub use request::{DraftError, draft};
 pub use steps::{Change, Step};

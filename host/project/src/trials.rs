@@ -1,5 +1,5 @@
 //! The dry runs of a plan, and their evaluation. A *trial* covers machines that are alike. If the module would migrate
-//! their data, each of them gets a dry run. Otherwise the first one stands for all.
+//! their data, or has another name, each of them gets a dry run. Otherwise the first one stands for all.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use telegraft_proto::v1::{
 use crate::{
     data_losses::{data_loss_refusal, describe_loss, total_losses},
     observed::ObservedMachine,
+    pending_work::{describe_pending_work, pending_work_refusal, total_pending_work},
     steps::Step,
     text::{counted, list_names, printable},
 };
@@ -39,12 +40,17 @@ impl Trial {
     #[must_use]
     pub fn next_request(&self) -> Option<TryModule> {
         let none_refused = self.reports.last().is_none_or(|last| last.refused.is_empty());
-        let may_migrate = self.reports.first().is_none_or(|first| first.init_runs || self.lowers_schema(first));
-        if !none_refused || !may_migrate {
+        let may_differ =
+            |first: &DryRunReport| first.init_runs || self.lowers_schema(first) || self.changes_name(first);
+        if !none_refused || !self.reports.first().is_none_or(may_differ) {
             return None;
         }
         let machine = self.machines.get(self.reports.len())?;
         Some(TryModule { machine: machine.clone(), ..self.request.clone() })
+    }
+
+    fn changes_name(&self, report: &DryRunReport) -> bool {
+        self.first_machine.module.as_ref().is_some_and(|active| active.name != report.name)
     }
 
     fn lowers_schema(&self, report: &DryRunReport) -> bool {
@@ -85,12 +91,18 @@ impl Trial {
         list_names(&names)
     }
 
-    /// The message about data that would be lost, unless the request allows that.
+    /// The message about data that would be lost, or work that another module would get, unless the request allows that.
     pub(crate) fn data_loss_message(&self, request: &DeployProject) -> Option<String> {
         if !request.strict_checks || request.for_dev {
             return None;
         }
-        data_loss_refusal(self.machines.iter().zip(&self.reports), &request.allowed_losses)
+        let reports = || self.machines.iter().zip(&self.reports);
+        let refusal = data_loss_refusal(reports(), &request.allowed_losses);
+        // A rollback may be urgent, so it only warns of pending work, as it does of what a downgrade loses.
+        if refusal.is_some() || self.request.returns {
+            return refusal;
+        }
+        pending_work_refusal(reports(), &request.allowed_losses)
     }
 
     /// The message about changes that break deployed clients, if there are any.
@@ -136,7 +148,7 @@ impl Trial {
             let tried = counted(self.reports.len() as u64, "machine");
             let data_losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
             let shown = self.reports.iter().find(|report| edit_of(report).is_some()).unwrap_or(first);
-            step.details.extend(describe_effects(&DryRunReport { data_losses, ..shown.clone() }));
+            step.details.extend(describe_effects(&DryRunReport { data_losses, pending_work: None, ..shown.clone() }));
             step.details.push(format!(
                 "tried on copies of {tried}: writes would wait up to {:.1} ms",
                 wait.as_secs_f64() * 1e3
@@ -150,6 +162,8 @@ impl Trial {
             let losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
             step.details.extend(losses.iter().map(|loss| format!("loses {}", describe_loss(loss))));
         }
+        let pending_work = total_pending_work(self.reports.iter());
+        step.details.extend(pending_work.map(|work| format!("warning: {}", describe_pending_work(&work))));
         for (machine, mut report) in self.machines.into_iter().zip(self.reports) {
             report.service.clear();
             step.dry_runs.push(MachineDryRun { machine, report: Some(report) });
@@ -195,6 +209,7 @@ pub fn describe_effects(report: &DryRunReport) -> Vec<String> {
     }
     lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", printable(&rows.table))));
     lines.extend(report.data_losses.iter().map(|loss| format!("warning: loses {}", describe_loss(loss))));
+    lines.extend(report.pending_work.iter().map(|work| format!("warning: {}", describe_pending_work(work))));
     lines.extend(describe_edited_migration(report).map(|edited| format!("warning: {edited}")));
     lines.extend(breaking_change_lines(report));
     lines

@@ -67,6 +67,32 @@ async fn a_strict_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_activation_gives_a_machine_the_module_of_a_branch_that_lacks_its_migration() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    let run = async |line: &str| desk.0.run(1, ADMIN, line).await;
+    let branch = |version| Probe { version, ..PROBE }.build_with_named_migration();
+    fs::write(desk.0.file("massage.wasm"), branch("massage")?)?;
+    fs::write(desk.0.file("yoga.wasm"), branch("yoga")?)?;
+    fs::write(desk.0.file("unnamed.wasm"), Probe { schema: 2, ..PROBE }.build()?)?;
+    let correction = Probe { version: "massage", downgrade: Some(""), ..PROBE };
+    fs::write(desk.0.file("correction.wasm"), correction.build_with_named_migration()?)?;
+    desk.run("machine create t/1 --replicas 1 --module FOLDER/massage.wasm").await?;
+
+    let words = "of probe has run, and this version does not have it";
+    for arguments in ["yoga.wasm", "unnamed.wasm", "yoga.wasm --dry-run"] {
+        for machines in ["t/1", "t/*"] {
+            let ran = run(&format!("module activate FOLDER/{arguments} --machine {machines}")).await?;
+            ensure!(ran.code == 1 && format!("{}{}", ran.stdout, ran.stderr).contains(words), "{arguments}: {ran:?}");
+        }
+    }
+    let listed = desk.run("module list --machine t/1").await?;
+    let active = listed["modules"].as_array().into_iter().flatten().find(|module| module["active"] == true);
+    assert_eq!(active.context("no active module")?["version"], "massage");
+    desk.run("module activate FOLDER/correction.wasm --machine t/1").await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_rollback_whose_downgrade_fails_names_the_way_out() -> Result<()> {
     let desk = Desk::start(1).await?;
     fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nmachines.a.module = 'a.wasm'")?;

@@ -8,6 +8,7 @@ mod files;
 mod halts;
 mod migrations;
 mod pages;
+mod pending_work;
 mod retries;
 mod revisions;
 mod routes;

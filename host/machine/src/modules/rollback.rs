@@ -85,6 +85,7 @@ impl Core {
             from_digest: current.record.digest.to_string(),
             data: data.to_owned(),
             commands_lost,
+            pending_work: None,
         };
         Ok(reply.encode_to_vec().into())
     }

@@ -12,7 +12,7 @@ use telegraft_ports::{Cancellation, Cause, Code, Digest, MachineFault, ModuleSto
 use telegraft_proto::{
     internal::{Caller, Remove},
     route,
-    v1::RemovedModules,
+    v1::{PendingWork, RemovedModules},
 };
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, Mark, database_lost, on_large_stack, stored_files};
@@ -31,6 +31,7 @@ use crate::{
         history::{self, HistoryRecord},
         keeper::SPACE_MARGIN_BYTES,
         limits::{self, Limits},
+        pending_work,
         published::PublishedState,
         receipts,
         record::ModuleRecord,
@@ -192,6 +193,21 @@ impl MachineReader {
             Some(digest) => catalog::module(database.host(), &digest),
             None => Ok(None),
         })
+    }
+
+    /// The work that a module with this name would take over if it were activated now. `None` if there is none, or if
+    /// the active module has the same name.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn pending_work_for(&self, name: &str) -> Result<Option<PendingWork>, MachineFault> {
+        match self.active() {
+            Some(active) if active.record.name != name => {
+                self.read(|database, _| pending_work::read(database.host(), &active.record.name))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Whether a state was kept for the activation of the active module, but cannot be restored from this host's file.

@@ -15,6 +15,7 @@ pub(crate) mod limits;
 pub(crate) mod live;
 pub(crate) mod marks;
 pub(crate) mod module_needs;
+pub(crate) mod pending_work;
 pub(crate) mod published;
 mod queue;
 pub(crate) mod receipts;

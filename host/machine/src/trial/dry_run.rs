@@ -7,7 +7,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_proto::v1::{DataLoss, EditedMigration};
+use telegraft_ports::MachineFault;
+use telegraft_proto::v1::{DataLoss, EditedMigration, PendingWork};
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, Image, TableEvent, on_large_stack};
 use telegraft_wasm::{Compiler, Inspection};
@@ -48,6 +49,8 @@ pub struct DryRun {
     pub edited_parameters: Option<EditedMigration>,
     /// The rows and values that the activation deletes.
     pub data_losses: Vec<DataLoss>,
+    /// The alarms and results that the module takes over from one of another name.
+    pub pending_work: Option<PendingWork>,
 }
 
 /// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `reserve_bytes` free.
@@ -82,6 +85,7 @@ pub fn dry_run_on_empty(
         edited: None,
         edited_parameters: None,
         data_losses: Vec::new(),
+        pending_work: None,
     })
 }
 
@@ -103,9 +107,11 @@ impl Trial<'_> {
         let index = live.index;
         let database_bytes = live.database.bytes();
         let data_before = Arc::clone(&live.database);
-        let (mut machine, _) = self.open(self.copy(Some(live), folder.path())?)?;
+        let (mut machine, reader) = self.open(self.copy(Some(live), folder.path())?)?;
         let copy_time = started_at.elapsed();
         check_not_stopped(self.stop)?;
+        let pending_work = reader.pending_work_for(&inspection.name)?;
+        drop(reader);
         let recorded = migration_names(machine.core().conn()?, &inspection.name);
         let edit = self.find_edited_migration(candidate, &inspection, &recorded, &folder)?;
         let activation =
@@ -121,11 +127,43 @@ impl Trial<'_> {
             edited: edit.migration,
             edited_parameters: edit.parameters,
             data_losses,
+            pending_work,
         })
     }
 
+    /// The name of a migration that the machine has run, and that the module lacks, as that of another branch does.
+    /// `load` returns the module's bytes, and `returns` is that of its activation.
+    ///
+    /// The machine itself would activate such a module unless `init` runs and refuses. This check copies no data, and
+    /// runs no module unless the machine has recorded names.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Trial::dry_run`].
+    pub fn missing_migration(
+        &self,
+        module: &ModuleRecord,
+        returns: bool,
+        load: impl FnOnce() -> Result<Vec<u8>, MachineFault>,
+    ) -> Result<Option<String>, TrialError> {
+        let Some(active) = self.live.active().filter(|active| active.record.digest != module.digest) else {
+            return Ok(None);
+        };
+        let recorded = self.live.read(|database, _| Ok(migration_names(database.host(), &module.name)))?;
+        let is_refused_as_older = !returns && recorded.keys().any(|number| *number > module.schema);
+        if recorded.is_empty() || is_refused_as_older {
+            return Ok(None);
+        }
+        let prepared = self.compiler.prepare(&module.digest, load)??;
+        let folder = TrialFolder::new(self.folder)?;
+        let comparison = MigrationComparison::new(&active, &folder, self.stop);
+        let continues_active = !returns && active.record.name == module.name;
+        let missing = comparison.first_missing(&prepared, module.schema, &recorded, continues_active)?;
+        Ok(missing.map(|missing| missing.name))
+    }
+
     /// The first migration of the active module that a later version has changed, or that a return to an earlier version
-    /// wrongly undoes. The machine has `recorded` these names of migrations.
+    /// wrongly undoes, or else one that the candidate lacks. The machine has `recorded` these names of migrations.
     fn find_edited_migration(
         &self,
         candidate: &Candidate,
@@ -133,21 +171,27 @@ impl Trial<'_> {
         recorded: &BTreeMap<u32, String>,
         folder: &TrialFolder,
     ) -> Result<FirstEdit, TrialError> {
-        let is_comparable = |record: &ModuleRecord| {
-            let lowers_schema = inspection.schema < record.schema;
-            record.name == inspection.name && record.digest != inspection.digest && lowers_schema == candidate.returns
-        };
-        let Some(active) = self.live.active().filter(|active| is_comparable(&active.record)) else {
+        let Some(active) = self.live.active().filter(|active| active.record.digest != inspection.digest) else {
             return Ok(FirstEdit::default());
         };
-        let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
-        let comparison =
-            MigrationComparison { active: &active, folder: folder.path(), database_count: 0.into(), stop: self.stop };
-        if candidate.returns {
-            let migration = comparison.first_undone(&prepared, inspection.schema, recorded)?;
-            return Ok(FirstEdit { migration, parameters: None });
+        let lowers_schema = inspection.schema < active.record.schema;
+        let is_comparable = active.record.name == inspection.name && lowers_schema == candidate.returns;
+        if !is_comparable && recorded.is_empty() {
+            return Ok(FirstEdit::default());
         }
-        comparison.first_edited(&prepared, inspection.schema, recorded)
+        let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
+        let comparison = MigrationComparison::new(&active, folder, self.stop);
+        if is_comparable && !candidate.returns {
+            return comparison.first_edited(&prepared, inspection.schema, recorded);
+        }
+        let mut migration = None;
+        if is_comparable {
+            migration = comparison.first_undone(&prepared, inspection.schema, recorded)?;
+        }
+        if migration.is_none() {
+            migration = comparison.first_missing(&prepared, inspection.schema, recorded, false)?;
+        }
+        Ok(FirstEdit { migration, parameters: None })
     }
 }
 

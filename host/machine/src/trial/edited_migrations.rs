@@ -14,7 +14,7 @@ use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
 use super::{
     guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE},
-    setup::{StopCheck, TrialError, check_not_stopped},
+    setup::{StopCheck, TrialError, TrialFolder, check_not_stopped},
     value_text::literal,
 };
 use crate::state::{active::ActiveModule, schema};
@@ -89,6 +89,27 @@ impl Statements {
         self.names.iter().find(|(_, own)| *own == name).map(|(number, _)| *number)
     }
 
+    /// The first of the `recorded` migrations that is not among these, which lead from nothing to the version `schema`.
+    ///
+    /// After a rollback to a module from before a name, the migration is known by its position again. So a name is
+    /// missed only if these migrations or the `active_names` have a name at its position.
+    fn first_missing<'a>(
+        &self,
+        schema: u32,
+        mut recorded: impl Iterator<Item = (&'a u32, &'a String)>,
+        active_names: &BTreeMap<u32, String>,
+    ) -> Option<EditedMigration> {
+        let has_all_names = self.are_complete || self.names.contains_key(&schema);
+        let is_named = |number: &u32| active_names.contains_key(number) || self.names.contains_key(number);
+        let (number, name) = recorded.find(|(number, name)| is_named(number) && self.number_of(name).is_none())?;
+        has_all_names.then(|| EditedMigration {
+            number: *number,
+            name: name.clone(),
+            kind: Kind::Missing.into(),
+            ..EditedMigration::default()
+        })
+    }
+
     /// The statements of the named migration with this number, without those that keep track of backfills.
     fn of_migration(&self, number: u32) -> impl Iterator<Item = &Statement> {
         self.list.iter().filter(move |statement| statement.migration == Some(number) && !statement.is_of_backfill())
@@ -144,15 +165,39 @@ pub(super) struct FirstEdit {
 
 /// Runs migrations.
 pub(super) struct MigrationComparison<'a> {
-    pub active: &'a ActiveModule,
+    active: &'a ActiveModule,
     /// A folder for the databases.
-    pub folder: &'a Path,
+    folder: &'a Path,
     /// The number of databases that were created there.
-    pub database_count: Cell<u32>,
-    pub stop: StopCheck<'a>,
+    database_count: Cell<u32>,
+    stop: StopCheck<'a>,
 }
 
-impl MigrationComparison<'_> {
+impl<'a> MigrationComparison<'a> {
+    pub fn new(active: &'a ActiveModule, folder: &'a TrialFolder, stop: StopCheck<'a>) -> Self {
+        Self { active, folder: folder.path(), database_count: Cell::new(0), stop }
+    }
+
+    /// The first `recorded` migration up to the version `schema` that a candidate of that version lacks. If it
+    /// `continues_active`, as a later version of the active module, it must keep the names that this module has.
+    pub fn first_missing(
+        &self,
+        candidate: &PreparedModule,
+        schema: u32,
+        recorded: &BTreeMap<u32, String>,
+        continues_active: bool,
+    ) -> Result<Option<EditedMigration>, TrialError> {
+        if recorded.range(..=schema).next().is_none() {
+            return Ok(None);
+        }
+        let (_, is) = self.trace_init(self.empty_database()?, candidate, None)?;
+        let mut active_names = BTreeMap::new();
+        if continues_active && recorded.values().any(|name| is.number_of(name).is_none()) {
+            active_names = self.trace_init(self.empty_database()?, &self.active.prepared, None)?.1.names;
+        }
+        Ok(is.first_missing(schema, recorded.range(..=schema), &active_names))
+    }
+
     /// The first migration of the active module that differs in a candidate with the same name, whose schema version is
     /// no lower. The live machine has `recorded` these names of migrations.
     pub fn first_edited(
@@ -182,15 +227,7 @@ impl MigrationComparison<'_> {
         };
         // What a new machine runs.
         let (_, mut is) = self.trace_init(self.empty_database()?, candidate, None)?;
-        // The active module may lack a recorded name too, because only deployments check this. After a rollback to a
-        // module from before the name, both modules know the migration by its position, and are compared below.
-        let is_named = |number: &u32| active_names.contains_key(number) || is.names.contains_key(number);
-        if is.are_complete
-            && let Some((number, name)) =
-                recorded.range(..=applied).find(|(number, name)| is_named(number) && is.number_of(name).is_none())
-        {
-            let kind = Kind::Missing.into();
-            let missing = EditedMigration { number: *number, name: name.clone(), kind, ..Default::default() };
+        if let Some(missing) = is.first_missing(schema, recorded.range(..=applied), &active_names) {
             return Ok(FirstEdit { migration: Some(missing), parameters: None });
         }
         let is_reordered = is.sort_after(&was, applied);

@@ -279,6 +279,7 @@ impl Trial<'_> {
                 compile_time,
                 edited: None,
                 edited_parameters: None,
+                pending_work: None,
                 data_losses,
             };
             return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });

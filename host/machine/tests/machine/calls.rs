@@ -66,6 +66,21 @@ impl Rig {
     }
 }
 
+#[test]
+fn a_module_of_another_name_takes_over_stored_results_and_the_calls_that_have_a_handler() {
+    let mut rig = Rig::teller(false);
+    rig.one(request(HttpCall { without_callback: true, ..HttpCall::default() })).unwrap();
+    assert_eq!(rig.reader.pending_work_for("other").unwrap(), None);
+
+    rig.one(request(HttpCall { repeats: 2, ..HttpCall::default() })).unwrap();
+    rig.one(teller("Switch", &Switches { fail_handlers: true, ..Switches::default() })).unwrap();
+    rig.one(end(2)).unwrap_err();
+    let work = rig.reader.pending_work_for("other").unwrap().unwrap();
+    assert_eq!((&*work.module, work.alarms, work.results), ("teller", 0, 3));
+    assert_eq!(work.handlers, [rig.calls().pop().unwrap().call.unwrap().handler]);
+    assert_eq!(rig.reader.pending_work_for("teller").unwrap(), None);
+}
+
 /// A leader's sender, and the changes that it has yet to see.
 pub struct Leader {
     pub sender: Sender,

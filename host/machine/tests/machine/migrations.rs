@@ -257,6 +257,20 @@ fn a_recorded_name_is_missed_although_the_active_module_lacks_it_too() {
 }
 
 #[test]
+fn a_recorded_name_is_missed_in_a_return_and_after_a_module_of_another_name() {
+    let massage = with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]);
+    let yoga = with_migrations(&[CREATE, &named(2, "yoga", YOGA)]);
+    let summary = |run: DryRun| run.edited.map(|edit| (edit.kind(), edit.name));
+    let missing = Some((Kind::Missing, "massage".to_owned()));
+    let mut logged = LoggedRig::empty();
+    logged.install(&massage);
+    assert_eq!(summary(dry_run(&logged.rig, &Candidate { returns: true, ..candidate(&yoga) }).unwrap()), missing);
+    logged.install(&Probe { name: "other", ..PROBE });
+    assert_eq!(summary(logged.dry_run(&yoga).unwrap()), missing);
+    assert_eq!(summary(logged.dry_run(&massage).unwrap()), None);
+}
+
+#[test]
 fn a_module_from_before_a_name_can_get_a_correction() {
     let mut logged = LoggedRig::empty();
     logged.install(&with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]));

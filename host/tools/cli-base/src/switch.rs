@@ -64,7 +64,7 @@ pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Res
         SwitchOutcome::Replied(activated) => Ok(activated),
         SwitchOutcome::Recorded(recorded) => {
             check_not_refused(&recorded.entry, "the activation")?;
-            Ok(ActivatedModule { index: recorded.entry.index, module: recorded.module })
+            Ok(ActivatedModule { index: recorded.entry.index, module: recorded.module, pending_work: None })
         }
     }
 }

@@ -55,6 +55,29 @@ impl Calls {
         })
     }
 
+    /// Gives `visit` the handler of each stored result, and of each pending call that has one.
+    pub(crate) fn for_each_handler(
+        &self,
+        conn: &Connection,
+        mut visit: impl FnMut(String),
+    ) -> Result<(), MachineFault> {
+        if !self.has_tables {
+            return Ok(());
+        }
+        host_sql("the handlers of calls", || {
+            let mut select =
+                conn.prepare_cached("SELECT head FROM _telegraft_results UNION ALL SELECT head FROM _telegraft_calls")?;
+            let mut rows = select.query([])?;
+            while let Some(row) = rows.next()? {
+                let OutgoingCall { handler, .. } = message_at(row, 0)?;
+                if !handler.is_empty() {
+                    visit(handler);
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// A selected call as lists have it, without the attempts of a leader.
     pub(crate) fn read_listed_call(conn: &Connection, id: u64, state: CallState) -> Result<ListedCall, MachineFault> {
         let listed = |call: OutgoingCall| ListedCall {

@@ -12,7 +12,7 @@ use telegraft_proto::{
     v1::{
         ActivateModule, ActivatedModule, DescribeModule, DryRunReport, ListModules, ModuleDescription, ModuleInfo,
         ModuleList, PruneModules, RehearsalEvent, RemoveModule, RemovedModules, RollbackModule, RolledBack, TryModule,
-        UploadModule, UploadedModule, modules_server::Modules,
+        UploadModule, UploadedModule, edited_migration::Kind, modules_server::Modules,
     },
 };
 use telegraft_server_access::who::Who;
@@ -23,6 +23,7 @@ use telegraft_server_cluster::{
         requests::{self, module_info},
     },
     machines::{first_write::TemplateModule, resolved::ResolvedMachine},
+    modules::trials::describe_missing_migration,
     requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -55,10 +56,10 @@ impl Modules for Service {
     async fn activate(&self, request: Request<ActivateModule>) -> Result<Response<ActivatedModule>, Status> {
         let (requester, request) = self.split_request(request);
         let machine = self.authorize_machine(&requester, Permission::Modules, &request.machine).await?;
-        let (digest, index) = requests::activate(&self.machines, &self.compiler, &machine, &requester, request).await?;
+        let (digest, done) = requests::activate(&self.machines, &self.compiler, &machine, &requester, request).await?;
         Ok(Response::new(ActivatedModule {
             module: machine.module(digest)?.map(|record| describe_module(&machine, &record)),
-            index,
+            ..done
         }))
     }
 
@@ -106,6 +107,12 @@ impl Modules for Service {
         let tried = machine.trials.dry_run(candidate).await?;
         let demand = tried.activation.demand;
         let mut report = dry_run_report(tried);
+        if report.refused.is_empty()
+            && let Some(missing) = report.edited_migration.as_ref().filter(|edit| edit.kind() == Kind::Missing)
+        {
+            report.refused = describe_missing_migration(&report.name, &missing.name);
+            report.refused_code = Code::FailedPrecondition.into();
+        }
         if report.refused.is_empty()
             && let Err(refusal) =
                 machine.readiness.check_space(&machine.reader, &report.name, report.schema, demand).await

@@ -21,6 +21,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         edited,
         edited_parameters,
         data_losses,
+        pending_work,
     } = report;
     let (refused, refused_code) = match activation.refused {
         Some(rejection) => (rejection.message(), rejection.code() as i32),
@@ -59,7 +60,9 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         edited_migration: edited,
         edited_parameters,
         data_losses,
+        pending_work,
         migrations: activation.migrations,
+        has_data_checks: true,
     }
 }
 

@@ -13,7 +13,7 @@ use telegraft_proto::{
         AccessKind, Activate, Command, ModuleChunk, Remove, Rollback, StoreModule, command::Body,
         directory_command::Body as Change, rollback::Way,
     },
-    v1::{ActivateModule, RemovedModules},
+    v1::{ActivateModule, PendingWork, RemovedModules},
 };
 use telegraft_raft::Index;
 use telegraft_server_base::refusal::{Cause, ROLLBACK_NOTHING_BEFORE, Refusal};
@@ -81,6 +81,7 @@ fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
         "telegraft:machine/calls" | "telegraft:machine/settings" => Some(ClusterFeature::Calls),
         "telegraft:machine/files" => Some(ClusterFeature::Files),
         "telegraft:machine/replies" | "telegraft:machine/continuity" => Some(ClusterFeature::GeneralServices),
+        interface if interface.starts_with("wasi:") => Some(ClusterFeature::Wasi),
         _ => None,
     };
     let needs = imports.iter().filter_map(|import| Some((feature_of(import)?, import)));
@@ -105,7 +106,7 @@ fn check_methods_at(level: u32, methods: &[Method]) -> Result<(), Refusal> {
 /// Like [`check_imports`], for a module of a backup.
 pub async fn check_restored_module(host: &HostState, compiler: &Compiler, bytes: &Bytes) -> Result<(), Refusal> {
     // This is the newest feature that a module can need, so such a cluster can run every module.
-    if host.directory.current().supports(ClusterFeature::GeneralServices) {
+    if host.directory.current().supports(ClusterFeature::Wasi) {
         return Ok(());
     }
     // A module that no host can run does no harm unless it is the active one, which is checked later.
@@ -228,20 +229,22 @@ impl ResolvedMachine {
 
     /// Activates a module once all hosts have compiled it, if they have the disk space for its migration. A machine
     /// without limits gets `limits`. Of `options`, only `reuse`, `returns` and `expected_index` are used. Returns the
-    /// activation's index.
+    /// activation's index, and the work that the module has taken over from one of another name.
     pub async fn activate_module(
         &self,
         digest: Digest,
         options: &ActivateModule,
         limits: Limits,
         timeout: Option<Duration>,
-    ) -> Result<Index, Refusal> {
+    ) -> Result<(Index, Option<PendingWork>), Refusal> {
+        let ActivateModule { reuse, returns, expected_index, .. } = *options;
         // The module's migration may read the settings, so the machine must have those of its prefixes first.
         until_inherited(&self.host, &self.group, &self.reader, self.writes.deadline(timeout)).await?;
         if !self.reader.module_digests().contains(&digest) {
             // This host may not have applied the upload yet.
             self.until_current(self.writes.deadline(timeout)).await?;
         }
+        let mut pending_work = None;
         // A module that the machine lacks needs no preparation: the machine rejects the activation below.
         if let Some(module) = self.module(digest)? {
             self.renew_module(&module, timeout).await?;
@@ -249,11 +252,29 @@ impl ResolvedMachine {
             // at its upload.
             self.readiness.begin_compiling(&self.reader, digest, timeout).await;
             self.readiness.wait_until_compiled(digest, timeout).await;
+            if let Some(message) = self.trials.missing_migration_message(&module, returns).await? {
+                return Err(Refusal::new(Cause::PreconditionFailed, message));
+            }
             self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
+            pending_work = self.pending_work_for(&module.name, timeout).await?;
         }
-        let ActivateModule { reuse, returns, expected_index, .. } = *options;
         let activate = Activate { returns, expected_index, ..activation_entry(&self.host, digest, reuse, limits) };
-        Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
+        let (index, _) = self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?;
+        Ok((index, pending_work))
+    }
+
+    /// The work that a module with this name would take over now from a module of another name.
+    pub async fn pending_work_for(
+        &self,
+        name: &str,
+        timeout: Option<Duration>,
+    ) -> Result<Option<PendingWork>, Refusal> {
+        if self.reader.active().is_none_or(|active| active.record.name == name) {
+            return Ok(None);
+        }
+        // This host may not have applied the newest alarms and calls yet.
+        self.until_current(self.writes.deadline(timeout)).await?;
+        read_blocking(|| self.reader.pending_work_for(name))
     }
 
     /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it
@@ -347,5 +368,13 @@ mod tests {
         assert_eq!([1, 2, 3].map(lowest), [Some(9), Some(10), Some(12)]);
         let message = check_imports_at(9, &imports).unwrap_err().message;
         assert!(message.contains("files@0.2.0 needs the feature level 12"), "{message}");
+    }
+
+    #[test]
+    fn a_module_that_imports_wasi_needs_level_13() {
+        let imports = ["telegraft:machine/store@0.2.0", "wasi:io/poll@0.2.6"].map(str::to_owned);
+        let message = check_imports_at(12, &imports).unwrap_err().message;
+        assert!(message.contains("wasi:io/poll@0.2.6 needs the feature level 13"), "{message}");
+        assert!(check_imports_at(13, &imports).is_ok());
     }
 }

@@ -13,11 +13,10 @@ use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{ModuleChunk, Remove},
     v1::{
-        ActivateModule, ModuleInfo, PruneModules, RemoveModule, RemovedModules, RollbackModule, RolledBack,
-        UploadedModule,
+        ActivateModule, ActivatedModule, ModuleInfo, PruneModules, RemoveModule, RemovedModules, RollbackModule,
+        RolledBack, UploadedModule,
     },
 };
-use telegraft_raft::Index;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::state::HostState;
@@ -97,14 +96,14 @@ pub async fn upload(
 }
 
 /// Activates a module of the machine. If the machine lacks it, first gives it the cluster's module with that digest.
-/// Returns the module's digest, and the activation's index.
+/// Returns the module's digest, and the answer without the module.
 pub async fn activate(
     machines: &Machines,
     compiler: &Compiler,
     machine: &ResolvedMachine,
     requester: &Requester<'_>,
     request: ActivateModule,
-) -> Result<(Digest, Index), Refusal> {
+) -> Result<(Digest, ActivatedModule), Refusal> {
     machine.check_not_halted()?;
     if request.returns || request.expected_index.is_some() {
         requester.require_feature(ClusterFeature::ModuleReturns, "`returns` and `expected_index`").await?;
@@ -145,7 +144,8 @@ pub async fn activate(
     let activated = machine.activate_module(digest, &request, requester.host.initial_limits(), requester.timeout);
     let (action, to) = if request.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
     let detail = format!("{to}{}", machine.module_label(digest)?);
-    Ok((digest, requester.audited(action, &request.machine, &detail, activated).await?))
+    let (index, pending_work) = requester.audited(action, &request.machine, &detail, activated).await?;
+    Ok((digest, ActivatedModule { module: None, index, pending_work }))
 }
 
 /// Returns to the module that was active before. Returns that module's digest, and the machine's answer.
@@ -157,13 +157,18 @@ pub async fn roll_back(
     let RollbackModule { machine: machine_name, discard_since_activation, from_digest } = request;
     machine.check_not_halted()?;
     let (to, rollback) = machine.plan_rollback(&from_digest, discard_since_activation, requester.timeout).await?;
+    // A kept state brings back its own alarms and calls.
+    let pending_work = match machine.module(to)? {
+        Some(module) if !discard_since_activation => machine.pending_work_for(&module.name, requester.timeout).await?,
+        _ => None,
+    };
     let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
     let detail = format!("to {}{discards}", machine.module_label(to)?);
     let (index, reply) = requester
         .audited("module.rollback", &machine_name, &detail, machine.change(rollback, requester.deadline()))
         .await?;
     let done = RolledBack::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-    Ok((to, RolledBack { index, ..done }))
+    Ok((to, RolledBack { index, pending_work, ..done }))
 }
 
 /// Removes one module.

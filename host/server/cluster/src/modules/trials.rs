@@ -20,7 +20,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_machine::{
-    BackupLabel, MachineReader,
+    BackupLabel, MachineReader, ModuleRecord,
     trial::{self, CallExplanation, Candidate, DryRun, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
@@ -31,6 +31,7 @@ use telegraft_server_base::{
     refusal::{Cause, Refusal},
 };
 use telegraft_server_member::host::state::HostState;
+use telegraft_server_replica::start::module_files;
 use telegraft_wasm::Compiler;
 use tokio::{
     runtime::Handle,
@@ -223,6 +224,29 @@ impl Trials {
         Ok(self.run(slot, run).await?)
     }
 
+    /// Why the machine must not get this module: it lacks a migration that the machine has run. `returns` is that of the
+    /// activation. The check copies nothing, so it needs no slot.
+    pub async fn missing_migration_message(
+        self: &Arc<Self>,
+        module: &ModuleRecord,
+        returns: bool,
+    ) -> Result<Option<String>, Refusal> {
+        let trials = self.clone();
+        let record = module.clone();
+        let find = move || {
+            let Self { host, machine, room, .. } = &*trials;
+            // This host's replica may not have applied the module's upload yet.
+            let load = || {
+                let digest = &record.digest;
+                machine.module_bytes(digest).or_else(|_| module_files(&host.settings.data_dir).bytes(digest))
+            };
+            let trial = Trial { compiler: &room.compiler, live: machine, folder: &room.folder, stop: &|| false };
+            trial.missing_migration(&record, returns, load)
+        };
+        let missing = tokio::task::spawn_blocking(find).await.map_err(panicked)?.map_err(refusal_for)?;
+        Ok(missing.map(|migration| describe_missing_migration(&module.name, &migration)))
+    }
+
     /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
     pub async fn try_statement(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
         let slot = self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?;
@@ -352,6 +376,15 @@ impl Trials {
         }
         Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
     }
+}
+
+/// The refusal of a version of `module` that lacks the recorded `migration`.
+#[must_use]
+pub fn describe_missing_migration(module: &str, migration: &str) -> String {
+    format!(
+        "migration {migration:?} of {module} has run, and this version does not have it. Merge the branch that has it, \
+         restore its name, or first roll back to a version from before it"
+    )
 }
 
 /// Refuses a trial on a disk that is nearly full.

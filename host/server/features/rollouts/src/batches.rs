@@ -15,8 +15,8 @@ use futures::{StreamExt as _, stream::FuturesUnordered};
 use telegraft_directory::{MachineOutcome, command};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
-    ReportRollout, RolloutOutcomes, RolloutRecord, RolloutTaskReply, directory_command::Body, rollout_task::Task,
-    taken_step::Outcome,
+    PendingWorkCounts, ReportRollout, RolloutOutcomes, RolloutRecord, RolloutTaskReply, directory_command::Body,
+    rollout_task::Task, taken_step::Outcome,
 };
 use telegraft_server_controllers::Progress;
 use telegraft_server_member::host::state::HostState;
@@ -46,8 +46,8 @@ struct PendingMachine {
 
 /// The result of one attempt.
 enum AttemptOutcome {
-    /// The task is done. A dry run has no outcome to report.
-    Passed(MachineOutcome<'static>),
+    /// The task is done, and the module may have taken over work. A dry run has no outcome to report.
+    Passed(MachineOutcome<'static>, Option<PendingWorkCounts>),
     Refused(String),
     /// The machine is applying an entry.
     Busy,
@@ -64,9 +64,9 @@ impl AttemptOutcome {
         match reply.taken.map(|taken| taken.outcome()) {
             _ if reply.is_busy => Self::Busy,
             _ if !reply.refused.is_empty() => Self::Refused(reply.refused),
-            None => Self::Passed(MachineOutcome::Pending),
-            Some(Outcome::Activated | Outcome::RolledBack) => Self::Passed(MachineOutcome::Changed),
-            Some(Outcome::Unchanged) => Self::Passed(MachineOutcome::Unchanged),
+            None => Self::Passed(MachineOutcome::Pending, None),
+            Some(Outcome::Activated | Outcome::RolledBack) => Self::Passed(MachineOutcome::Changed, reply.pending_work),
+            Some(Outcome::Unchanged) => Self::Passed(MachineOutcome::Unchanged, None),
             Some(Outcome::Covered) => refused("another module was activated after the rollout's: roll that back first"),
             Some(Outcome::Refused) => refused("`telegraft machine history` says why"),
             Some(Outcome::Late) => refused("a later rollout has reached the machine"),
@@ -149,8 +149,9 @@ impl RolloutTurn<'_> {
             self.progress.advance();
             let group = machine.group;
             match attempt {
-                AttemptOutcome::Passed(reached) => {
+                AttemptOutcome::Passed(reached, pending_work) => {
                     reached.add_to(&mut outcomes, group);
+                    outcomes.pending_work.extend(pending_work);
                     passed.push(group);
                 }
                 AttemptOutcome::Refused(why) => {

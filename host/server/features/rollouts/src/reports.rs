@@ -10,7 +10,7 @@ use telegraft_directory::{MachineOutcome, State};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{RolloutRecord, rollout_record::State as RolloutState},
-    v1::{Rollout, RolloutOutcome, rollout_outcome::Kind},
+    v1::{Rollout, RolloutOutcome, RolloutPendingWork, rollout_outcome::Kind},
 };
 
 /// Describes a rollout, without the outcomes of single machines.
@@ -62,6 +62,22 @@ pub fn outcomes(state: &State, rollout: &RolloutRecord, is_visible: impl Fn(&str
         RolloutOutcome { kind: kind.into(), reason: reason.to_owned(), machines }
     };
     all.into_iter().map(shown).collect()
+}
+
+/// The work that modules have taken over in the machines of a rollout, as far as `is_visible` with their names.
+pub fn pending_work(
+    state: &State,
+    rollout: &RolloutRecord,
+    is_visible: impl Fn(&str) -> bool,
+) -> Vec<RolloutPendingWork> {
+    let mut all = Vec::new();
+    for work in rollout.outcomes.iter().flat_map(|outcomes| &outcomes.pending_work) {
+        if let Some(machine) = state.machines.get(&work.group).filter(|machine| is_visible(&machine.name)) {
+            all.push(RolloutPendingWork { machine: machine.name.clone(), alarms: work.alarms, results: work.results });
+        }
+    }
+    all.sort_unstable_by(|one, other| one.machine.cmp(&other.machine));
+    all
 }
 
 /// A condition for each rollout that has stopped.

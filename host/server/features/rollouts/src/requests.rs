@@ -222,6 +222,9 @@ pub async fn get(worker: &Worker, requester: &Requester<'_>, request: GetRollout
     let outcomes = request.with_outcomes.then(|| reports::outcomes(&state, &rollout, |name| may_see(requester, name)));
     let mut summary = reports::summary(&state, &rollout);
     summary.first.retain(|name| may_see(requester, name));
+    if request.with_outcomes {
+        summary.pending_work = reports::pending_work(&state, &rollout, |name| may_see(requester, name));
+    }
     if request.with_outcomes && rollout.back.is_some() && rollout.state() != RolloutState::Running {
         summary.left_machines = machines_still_with_module(worker, &state, &rollout).await;
         summary.left_machines.retain(|name| may_see(requester, name));

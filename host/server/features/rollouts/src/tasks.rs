@@ -10,13 +10,14 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::ModuleFiles;
-use telegraft_machine::trial::Candidate;
+use telegraft_machine::{ModuleRecord, trial::Candidate};
 use telegraft_ports::chain;
 use telegraft_proto::{
     Selector,
     internal::{
-        Activate, ClusterModule, Command, Rollback, RolloutRecord, RolloutStep, RolloutTask, RolloutTaskReply,
-        SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task, taken_step::Outcome,
+        Activate, ClusterModule, Command, PendingWorkCounts, Rollback, RolloutRecord, RolloutStep, RolloutTask,
+        RolloutTaskReply, SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task,
+        taken_step::Outcome,
     },
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -179,6 +180,10 @@ impl Worker {
             set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
             // A migration may read the settings that the machine inherits from its prefixes.
             until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
+            let record = record_of(&module)?;
+            if let Some(message) = machine.trials.missing_migration_message(&record, rollout.returns).await? {
+                return Ok(refusal_reply(message));
+            }
             match machine
                 .readiness
                 .try_reserve_space(&machine.reader, &module.digest, &module.name, module.schema, None)
@@ -197,17 +202,51 @@ impl Worker {
                 ..activation_entry(&machine.host, digest, module.reuse, machine.host.initial_limits())
             })
         };
+        let pending_work = pending_work_of_step(machine, rollout, &body)?;
         let (_, reply) = machine
             .submit(Command { body: Some(body), ..Command::default() }, machine.writes.deadline(timeout))
             .await?;
         let taken = TakenStep::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         let why = if taken.outcome() == Outcome::Refused { last_refusal(machine)? } else { String::new() };
-        Ok(RolloutTaskReply { taken: Some(taken), ..refusal_reply(why) })
+        Ok(RolloutTaskReply { taken: Some(taken), pending_work, ..refusal_reply(why) })
     }
 }
 
 fn module_of(rollout: &RolloutRecord) -> ClusterModule {
     rollout.module.clone().unwrap_or_default()
+}
+
+/// A module of the cluster, as a machine would record it that has never activated it.
+fn record_of(module: &ClusterModule) -> Result<ModuleRecord, Refusal> {
+    Ok(ModuleRecord {
+        digest: digest_of(module)?,
+        name: module.name.clone(),
+        version: module.version.clone(),
+        schema: module.schema,
+        size: module.size,
+        uploaded_index: 0,
+        activated_index: 0,
+        active: false,
+        reuse: module.reuse,
+        engine: String::new(),
+    })
+}
+
+/// The work that a module of another name takes over if the machine applies this `entry` of a step.
+fn pending_work_of_step(
+    machine: &ResolvedMachine,
+    rollout: &RolloutRecord,
+    entry: &Body,
+) -> Result<Option<PendingWorkCounts>, Refusal> {
+    let next_name = match entry {
+        // A kept state brings back its own alarms and calls.
+        Body::Rollback(rollback) if rollback.way() == Way::KeptState => None,
+        Body::Rollback(_) => read_blocking(|| machine.reader.module_before())?.map(|record| record.name),
+        _ => Some(module_of(rollout).name),
+    };
+    let Some(next_name) = next_name else { return Ok(None) };
+    let work = read_blocking(|| machine.reader.pending_work_for(&next_name))?;
+    Ok(work.map(|work| PendingWorkCounts { group: machine.group.id, alarms: work.alarms, results: work.results }))
 }
 
 fn refusal_reply(why: String) -> RolloutTaskReply {

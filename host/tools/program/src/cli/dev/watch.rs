@@ -35,8 +35,8 @@ use telegraft_proto::v1::{
 use super::{build_inputs::BuildInputs, changes::ChangeWatcher, start_over};
 use crate::cli::{
     many::abbreviate_names,
-    module::author::has_strict_checks,
     module::{author::build_with_progress, dry_runs, remove::prune_modules},
+    module::{author::has_strict_checks, pending_work},
 };
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
@@ -120,6 +120,7 @@ pub async fn ensure_active(
     }
     let uploaded = upload(connection, bytes, !output.json).await?;
     let activated = activate(connection, &uploaded.digest, reuse).await?;
+    pending_work::warn(activated.module.as_ref(), activated.pending_work.as_ref());
     let module = activated.module.ok_or_else(|| Failure::refused("the host did not say which module it activated"))?;
     prune(connection, module.name.clone(), output).await;
     Ok(module)

@@ -3,7 +3,7 @@
 use clap::Args;
 use telegraft_cli_base::{connect::Target, failure::Failure, machines};
 use telegraft_directory::{ClusterFeature, MAIN_NAME};
-use telegraft_project::data_loss_refusal;
+use telegraft_project::{data_loss_refusal, pending_work_refusal};
 
 use super::dry_runs::CandidateModule;
 use crate::cli::{
@@ -14,10 +14,12 @@ use crate::cli::{
 /// Which data an activation may lose.
 #[derive(Args, Debug)]
 pub struct DataLossOptions {
-    /// First try the migrations on a copy of each machine, and change nothing if they would lose rows or values
+    /// First try the migrations on a copy of each machine, and change nothing if they would lose rows or values, or if a
+    /// module of another name would take over pending alarms or results of calls
     #[arg(long)]
     refuse_data_loss: bool,
-    /// Like --refuse-data-loss, but allow the loss of rows of this table, or of values of this column. May be repeated
+    /// Like --refuse-data-loss, but allow the loss of rows of this table, or of values of this column. `pending-work`
+    /// allows taking over alarms and results. May be repeated
     #[arg(long, value_name = "TABLE[.COLUMN]")]
     allow_data_loss: Vec<String>,
 }
@@ -45,7 +47,9 @@ impl DataLossOptions {
         };
         let reports =
             reports.map_err(|failure| module.take_refusal().unwrap_or(failure).with_note("nothing was changed"))?;
-        match data_loss_refusal(reports.iter().map(|(name, report)| (name, report)), &self.allow_data_loss) {
+        let named_reports = || reports.iter().map(|(name, report)| (name, report));
+        let allowed = &self.allow_data_loss;
+        match data_loss_refusal(named_reports(), allowed).or_else(|| pending_work_refusal(named_reports(), allowed)) {
             Some(refusal) => Err(Failure::refused(format!("nothing was changed:\n{refusal}"))),
             None => Ok(()),
         }

@@ -19,7 +19,7 @@ use telegraft_project::describe_effects;
 use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 
-use super::trial::{dry_run_json, request_dry_run};
+use super::trial::{NEWER_CHECKS, dry_run_json, request_dry_run};
 use crate::cli::many::{MachineReport, Selection};
 
 /// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
@@ -128,5 +128,9 @@ fn to_machine_report(report: &DryRunReport) -> Result<MachineReport, Failure> {
         failure.details.add("dry_run", dry_run_json(report));
         return Err(failure);
     }
-    Ok(MachineReport::new(format!("would be activated {}", describe_effects(report).join("\n")), dry_run_json(report)))
+    let mut lines = describe_effects(report);
+    if !report.has_data_checks {
+        lines.push(format!("warning: its host is of an earlier release, and has not looked for {NEWER_CHECKS}"));
+    }
+    Ok(MachineReport::new(format!("would be activated {}", lines.join("\n")), dry_run_json(report)))
 }

@@ -6,6 +6,7 @@ pub mod compiler;
 mod data_loss;
 pub mod dry_runs;
 pub mod examples;
+pub mod pending_work;
 mod rehearsal_verdict;
 pub mod remove;
 mod test;
@@ -275,8 +276,12 @@ fn print_uploaded(uploaded: &UploadedModule, machines: &str, output: Output) -> 
 
 fn print_activated(activated: &ActivatedModule, output: Output) -> Result<(), Failure> {
     if output.json {
-        return output.json(&json!({ "index": activated.index, "module": activated.module.as_ref().map(info_json) }));
+        return output.json(&json!({
+            "index": activated.index, "module": activated.module.as_ref().map(info_json),
+            "pending_work": pending_work::to_json(activated.pending_work.as_ref()),
+        }));
     }
+    pending_work::warn(activated.module.as_ref(), activated.pending_work.as_ref());
     let name =
         activated.module.as_ref().map(|module| format!("{} {}", module.name, module.version)).unwrap_or_default();
     output.line(&format!("{name} is active since log index {}", activated.index));
@@ -291,8 +296,10 @@ fn print_rolled_back(before: &[ModuleInfo], done: &RolledBack, output: Output) -
         return output.json(&json!({
             "index": done.index, "module": done.module.as_ref().map(info_json), "from_digest": done.from_digest,
             "from": from.map(info_json), "data": done.data, "commands_lost": done.commands_lost,
+            "pending_work": pending_work::to_json(done.pending_work.as_ref()),
         }));
     }
+    pending_work::warn(done.module.as_ref(), done.pending_work.as_ref());
     let name = |module: Option<&ModuleInfo>| {
         module.map_or_else(
             || "a module".to_owned(),

@@ -18,7 +18,7 @@ use telegraft_cli_base::{
     safe_text::{SafeText, marked_lines, one_line},
     token,
 };
-use telegraft_project::{describe_edited_migration, describe_loss};
+use telegraft_project::{describe_edited_migration, describe_loss, describe_pending_work};
 use telegraft_proto::ON_ALARM;
 use telegraft_proto::v1::{
     DryRunReport, EditedMigration, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress,
@@ -28,6 +28,7 @@ use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
 use super::author::has_strict_checks;
+use super::pending_work;
 use super::rehearsal_verdict::{Expectations, parse_subject, uncompared_writes};
 use crate::cli::call::to_hex;
 
@@ -39,6 +40,10 @@ const LONG_WAIT_US: u64 = 1_000_000;
 const DIFFERENCES_SHOWN_MAX: usize = 20;
 /// Number of bytes shown of data that is not a known message.
 const BYTES_SHOWN_MAX: usize = 48;
+
+/// What hosts of 0.5.0 do not look for in a dry run.
+pub const NEWER_CHECKS: &str =
+    "lost data, missing migrations, edited parameters, or alarms and results that another module gets";
 
 /// `telegraft module rehearse`
 #[derive(Args, Debug)]
@@ -305,11 +310,12 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         .collect();
     let refused = (!report.refused.is_empty())
         .then(|| json!({ "code": code_name(Code::from_i32(report.refused_code)), "message": report.refused }));
-    let losses: Vec<Value> = report
+    let losses = report
         .data_losses
         .iter()
-        .map(|loss| json!({ "table": loss.table, "column": loss.column, "count": loss.count }))
-        .collect();
+        .map(|loss| json!({ "table": loss.table, "column": loss.column, "count": loss.count }));
+    // An empty list would say that nothing is lost.
+    let losses: Option<Vec<Value>> = report.has_data_checks.then(|| losses.collect());
     json!({
         "would_activate": report.refused.is_empty(), "refused": refused,
         "digest": report.digest, "name": report.name, "version": report.version,
@@ -320,6 +326,7 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         "index": report.index, "database_bytes": report.database_bytes, "breaking_changes": report.breaking_changes,
         "edited_migration": report.edited_migration.as_ref().map(edit_json),
         "edited_parameters": report.edited_parameters.as_ref().map(edit_json),
+        "pending_work": pending_work::to_json(report.pending_work.as_ref()), "has_data_checks": report.has_data_checks,
     })
 }
 
@@ -349,7 +356,11 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         format_count(report.index),
         format_count(report.database_bytes)
     ));
-    describe_edited_migration(report).iter().for_each(|edited| output.line(&format!("warning: {edited}")));
+    // The refusal names a missing migration already.
+    let is_missing = report.edited_migration.as_ref().is_some_and(|edit| edit.kind() == Kind::Missing);
+    if !is_missing && let Some(edited) = describe_edited_migration(report) {
+        output.line(&format!("warning: {edited}"));
+    }
     print_activation(report, output);
     output.line("");
     output.line(&format!(
@@ -424,6 +435,12 @@ fn print_activation(report: &DryRunReport, output: Output) {
     }
     for loss in &report.data_losses {
         output.print(&output.verdict(&format!("warning: loses {}", describe_loss(loss)), false));
+    }
+    if !report.has_data_checks {
+        output.line(&format!("warning: this host is of an earlier release, and has not looked for {NEWER_CHECKS}"));
+    }
+    if let Some(work) = &report.pending_work {
+        output.print(&output.verdict(&format!("warning: {}", describe_pending_work(work)), false));
     }
 }
 
@@ -605,6 +622,14 @@ mod tests {
         // A truncated reply cannot be decoded.
         let cut = RehearsedAnswer { reply_bytes: 70_000, ..answer };
         assert!(answer_text(&cut, send_message().as_ref()).ends_with("… (70,000 bytes)"));
+    }
+
+    #[test]
+    fn losses_that_a_host_has_not_looked_for_are_no_empty_list() {
+        let losses = |has_data_checks| {
+            dry_run_json(&DryRunReport { has_data_checks, ..DryRunReport::default() })["data_losses"].clone()
+        };
+        assert_eq!([losses(true), losses(false)], [json!([]), Value::Null]);
     }
 
     #[test]

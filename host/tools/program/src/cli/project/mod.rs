@@ -126,8 +126,9 @@ pub struct DeployArgs {
     /// Deploy although a migration was edited after it ran. The machines that have run it do not get the change
     #[arg(long, conflicts_with = "rollback")]
     allow_edited_migrations: bool,
-    /// Deploy although the migrations lose rows of this table, or values of this column. Only a project with
-    /// `checks = "strict"` needs this. May be repeated
+    /// Deploy although the migrations lose rows of this table, or values of this column. `pending-work` lets a module
+    /// of another name take over alarms and results of calls. Only a project with `checks = "strict"` needs this. May be
+    /// repeated
     #[arg(long, value_name = "TABLE[.COLUMN]", conflicts_with_all = ["status", "build_only", "cancel"])]
     allow_data_loss: Vec<String>,
     /// Deploy although a change breaks deployed clients. Only a project with a derived service needs this
@@ -204,7 +205,8 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     };
     if request.strict_checks && !ClusterFeature::DataLossChecks.is_enabled_at(level) {
         stderr_line(format_args!(
-            "warning: until all hosts are upgraded, nothing checks whether a migration loses data"
+            "warning: until all hosts are upgraded, a deployment may not notice {}",
+            crate::cli::module::trial::NEWER_CHECKS
         ));
     }
     let mut files = DeploymentFiles::default();

@@ -7,8 +7,9 @@ use telegraft_cli_base::{
     output::{Output, counted, format_count, format_time, number_cell, short_digest},
     safe_text::{marked_lines, one_line},
 };
+use telegraft_project::describe_pending_work;
 use telegraft_proto::v1::{
-    Rollout, RolloutOutcome,
+    PendingWork, Rollout, RolloutOutcome,
     rollout::{Stage, State},
     rollout_outcome::Kind,
 };
@@ -94,6 +95,12 @@ pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
         if !rollout.outcomes.is_empty() {
             report["machines"] = machines_json(&rollout.outcomes).into();
         }
+        if !rollout.pending_work.is_empty() {
+            let all = rollout.pending_work.iter();
+            report["pending_work"] = all
+                .map(|work| json!({ "machine": work.machine, "alarms": work.alarms, "results": work.results }))
+                .collect();
+        }
         if has_leftovers(rollout) {
             report["left"] = json!({ "machines": rollout.left_machines, "templates": rollout.left_templates });
         }
@@ -133,10 +140,26 @@ pub fn print_lines(rollout: &Rollout, line: &dyn Fn(&str)) {
         };
         line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));
     }
+    print_pending_work(rollout, line);
     print_leftovers(rollout, line);
     if let Some(advice) = advice(rollout) {
         line(&advice);
     }
+}
+
+/// Warns of the alarms and results of calls that a module has taken over from one of another name.
+fn print_pending_work(rollout: &Rollout, line: &dyn Fn(&str)) {
+    if rollout.pending_work.is_empty() {
+        return;
+    }
+    let all = || rollout.pending_work.iter();
+    let total = PendingWork {
+        alarms: all().map(|work| work.alarms).sum(),
+        results: all().map(|work| work.results).sum(),
+        ..PendingWork::default()
+    };
+    let machines = abbreviate_names(all().map(|work| work.machine.as_str()));
+    line(&format!("warning: in {machines}, the active module {}", describe_pending_work(&total)));
 }
 
 /// Whether machines or templates still have the module after a rollback.
