@@ -45,6 +45,13 @@ pub(crate) fn remove_after(command: &Command<'_>, module: &str, schema: u32) -> 
     Ok(())
 }
 
+/// The failure of a module that lacks the recorded migration `name`.
+pub(crate) fn missing_failure(name: &str) -> Failure {
+    Failure::failed_precondition(format!(
+        "the migration {name} has run, and this version does not have it: merge the branch that has it, or restore its name"
+    ))
+}
+
 /// The positions in a module's list of migrations, in the order in which this machine runs them: first the
 /// `applied_count` that have run, and then the others. `names` are those of the list, and `records` the module's own.
 /// A migration without a record has run at its place in the list.
@@ -56,9 +63,7 @@ pub(crate) fn run_order(names: &[Option<&str>], records: &[Record], applied_coun
             continue;
         };
         let Some(listed) = names.iter().position(|listed| *listed == Some(name.as_str())) else {
-            return Err(Failure::failed_precondition(format!(
-                "the migration {name} has run, and this version does not have it: merge the branch that has it, or restore its name"
-            )));
+            return Err(missing_failure(name));
         };
         if names.get(place) == Some(&None) {
             return Err(Failure::failed_precondition(format!(

@@ -120,6 +120,16 @@ fn records_of_active_module(command: &Command<'_>, migrations: &[Migration]) -> 
             "two modules of this machine have the same names for all their migrations",
         ));
     }
+    if module.is_none() {
+        // Either no name is recorded yet, or the machine has run the migrations of another branch. The order of the list
+        // would then lead to the wrong migration.
+        let schema_of_module =
+            |module: &str| records.iter().filter(|record| record.module == module).map(|record| record.position).max();
+        let may_be_own = |record: &Record| schema_of_module(&record.module) == Some(schema_of(migrations));
+        if let Some(record) = records.iter().find(|record| !is_listed(record) && may_be_own(record)) {
+            return Err(migration_records::missing_failure(&record.name));
+        }
+    }
     records.retain(|record| Some(&record.module) == module.as_ref());
     Ok(records)
 }
@@ -237,8 +247,8 @@ pub fn migrate(
 ///
 /// # Errors
 ///
-/// FAILED_PRECONDITION for a schema version that is not an earlier one, and if a migration has no
-/// [`down`](Migration::down); otherwise the error of a statement.
+/// FAILED_PRECONDITION for a schema version that is not an earlier one, if the machine has run a named
+/// migration that is not listed, and if a migration has no [`down`](Migration::down); otherwise the error of a statement.
 pub fn downgrade(command: &Command<'_>, to_schema: u32, migrations: &[Migration]) -> Result<(), Failure> {
     let newest = schema_of(migrations);
     if !(1..newest).contains(&to_schema) {

@@ -66,6 +66,29 @@ fn a_list_that_does_not_continue_the_machines_is_refused_with_advice() -> Result
 }
 
 #[test]
+fn the_module_of_another_branch_undoes_no_migration() -> Result<(), Failure> {
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT);
+    migrate("spa", &command, None, &[CREATE, MASSAGE.named("massage")])?;
+    command.execute("INSERT INTO services VALUES ('yoga')", params![])?;
+    let message = downgrade(&command, 1, &[CREATE, YOGA.named("yoga")]).unwrap_err().message;
+    assert!(message.contains("massage has run, and this version does not have it"), "{message}");
+    assert_eq!(services(&command)?, ["massage", "yoga"]);
+    Ok(())
+}
+
+#[test]
+fn a_migration_whose_name_is_not_recorded_is_undone_by_its_position() -> Result<(), Failure> {
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT);
+    migrate("other", &command, None, &[Migration::new(&[]).named("first")])?;
+    migrate("spa", &command, None, &[CREATE, MASSAGE])?;
+    downgrade(&command, 1, &[CREATE, MASSAGE.named("massage")])?;
+    assert!(services(&command)?.is_empty());
+    Ok(())
+}
+
+#[test]
 fn the_backfills_of_any_named_migration_may_be_unfinished() {
     const UPPER: Migration =
         Migration::new(&[]).backfills(&[Backfill::update("upper", "services", "rowid", "name = 1")]);
