@@ -79,6 +79,13 @@ pub enum Failure {
     /// The time of the attempt has passed. The request may have arrived.
     #[error("the server has not answered within {}", humantime::format_duration(*.0))]
     TimedOut(Duration),
+    /// The request has arrived, and the time of the attempt has passed during the body of a response with this status.
+    #[error(
+        "the server has answered with {}, but its response has not ended within the attempt's time limit of {}",
+        .0,
+        humantime::format_duration(*.1)
+    )]
+    Unfinished(StatusCode, Duration),
     /// The request has arrived, and its response exceeds a bound. It has this status, unless its headers could not be
     /// read.
     #[error(
@@ -312,8 +319,11 @@ async fn read_body<F: Future<Output = ()>>(
             deadline += started_at.elapsed();
             has_reserved = true;
         }
-        let Some(chunk) = before_deadline(deadline, timeout, reply.chunk()).await? else {
-            return Ok((body.into(), has_reserved));
+        let chunk = match before_deadline(deadline, timeout, reply.chunk()).await {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => return Ok((body.into(), has_reserved)),
+            Err(Failure::TimedOut(_)) => return Err(Failure::Unfinished(reply.status(), timeout)),
+            Err(failure) => return Err(failure),
         };
         if body.len() + chunk.len() > BODY_BYTES_MAX {
             return Err(too_large);

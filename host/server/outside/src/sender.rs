@@ -123,7 +123,7 @@ fn to_attempt(outcome: Result<Response, Failure>) -> Attempt {
         Failure::NotNow(_) => Attempt::Postponed(why),
         Failure::NotConnected(_) => Attempt::NotConnected(why),
         Failure::Broken(_) => Attempt::Broken(why),
-        Failure::TimedOut(_) => Attempt::TimedOut(why),
+        Failure::TimedOut(_) | Failure::Unfinished(..) => Attempt::TimedOut(why),
         Failure::TooLarge(_) => Attempt::TooLarge(why),
     }
 }

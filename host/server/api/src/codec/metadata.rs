@@ -28,7 +28,7 @@ const FIRST_ATTEMPT_MS_MIN: u64 = 1_000_000_000_000;
 const WRITE_OPTIONS: [&str; 4] = [CLIENT_ID, REQUEST_ID, EXPIRES_INDEX, FIRST_ATTEMPT];
 /// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.
 pub const CONSISTENCY: &str = "telegraft-consistency";
-/// Metadata of a reply: the log index at which the call was applied or read.
+/// Metadata of a reply: the log index at which a write was first applied, or whose state a read has seen.
 pub const INDEX: &str = "telegraft-index";
 /// Metadata of the response to a subscription: the position after which it begins. Other streams have it too, because
 /// hosts recognize a stream by it.

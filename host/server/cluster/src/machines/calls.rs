@@ -352,7 +352,7 @@ pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Resul
     if !well_formed || method.len() > METHOD_BYTES_MAX {
         return Err(Refusal::bad_call(format!(
             "`method` must be a full gRPC method name of at most {METHOD_BYTES_MAX} bytes, such as \
-                 `chat.v1.Chat/SendMessage`"
+             `chat.v1.Chat/SendMessage`. A module without a service takes any name with one slash, such as `counter/add`"
         )));
     }
     let limit = host.settings.requests.payload_bytes_max;

@@ -88,6 +88,10 @@ async fn serve(mut socket: BufReader<TcpStream>, heads: Arc<Mutex<Vec<String>>>)
             "/largest" => ("200 OK", "x".repeat(BODY_BYTES_MAX)),
             "/larger" => ("200 OK", "x".repeat(BODY_BYTES_MAX + 1)),
             "/silent" => continue,
+            "/unfinished" => {
+                socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nthe first words").await.ok()?;
+                continue;
+            }
             "/close" => return None,
             _ => ("200 OK", head.clone()),
         };
@@ -170,6 +174,20 @@ fn the_setting_for_loopback_allows_nothing_else_and_no_header_changes_the_server
         assert!(!is_allowed(Request { headers, ..get("http://localhost") }), "{name}");
     }
     assert!(!is_allowed(Request { method: "CONNECT".into(), ..get("http://localhost") }));
+}
+
+#[tokio::test]
+async fn a_response_that_does_not_end_in_time_is_told_from_no_response() {
+    let server = Server::start().await;
+    let host = Host { allows_loopback: true, ..Host::default() };
+    let mut request = Request { timeout: Duration::from_millis(50), ..server.get("127.0.0.1", "/unfinished") };
+    let mut failure = host.send("a", &request).await.unwrap_err();
+    // On a busy computer, even the status may need more time.
+    while matches!(failure, Failure::TimedOut(_)) && request.timeout < Duration::from_secs(10) {
+        request.timeout *= 2;
+        failure = host.send("a", &request).await.unwrap_err();
+    }
+    assert!(failure.to_string().contains("has answered with 200 OK, but its response has not ended"), "{failure}");
 }
 
 #[tokio::test]

@@ -269,6 +269,12 @@ pub async fn grant(target: &Target, command: &GrantCommand, output: Output) -> R
             let message = format!("{who} have: {}", grants.join(", "));
             set(&connection, AccessEntry { kind: kind.into(), name: name.to_owned(), grants, ..Default::default() })
                 .await?;
+            if kind == Kind::Certificate && name.starts_with("sign-in/") {
+                stderr_line(
+                    "warning: this grant is for client certificates, and gives nothing to a user who signs in. Such users \
+                     have the `grants` of [sign_in] in telegraft.toml",
+                );
+            }
             print_change(output, name, &message)
         }
         GrantCommand::Remove { holder } => {
