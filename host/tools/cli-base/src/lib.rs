@@ -8,6 +8,7 @@
 //! | [`files`], [`signals`] | its files, and the signals that end it |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
+//! | `core_modules` | the component of a file that has a core Wasm module |
 //! | [`module_streams`] | the call of a module's stream |
 //! | [`local`], [`cert_folder`] | a cluster of child processes, and certificates |
 
@@ -17,6 +18,7 @@ pub mod advice;
 pub mod cert_folder;
 pub mod cluster;
 pub mod connect;
+mod core_modules;
 pub mod descriptors;
 pub mod error_details;
 pub mod failure;

@@ -6,10 +6,11 @@ use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use telegraft_ports::chain;
 use telegraft_proto::v1::{ListModules, ModuleInfo, UploadModule, UploadedModule};
 use tokio_stream::StreamExt;
 
-use crate::{connect::Connection, failure::Failure, files, operation::Operation};
+use crate::{connect::Connection, core_modules::make_component, failure::Failure, files, operation::Operation};
 
 /// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
 pub const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
@@ -18,13 +19,21 @@ pub const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 /// interpreter.
 pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Reads a component's file, or standard input for `-`.
+/// Reads a component from a file, or from standard input for `-`. A core module is made into a component.
 ///
 /// # Errors
 ///
-/// Fails if the file cannot be read.
+/// Fails if the file cannot be read, or has a core module that does not fit the contract.
 pub fn read(file: &Path) -> Result<Bytes, Failure> {
-    files::read_bytes(file).map(Bytes::from)
+    let bytes = files::read_bytes(file)?;
+    if !wasmparser::Parser::is_core_wasm(&bytes) {
+        return Ok(bytes.into());
+    }
+    let component = make_component(bytes).map_err(|error| {
+        let reason = chain(&*error);
+        Failure::usage(format!("{}: this core Wasm module cannot become a component: {reason}", file.display()))
+    })?;
+    Ok(component.into())
 }
 
 /// The SHA-256 of a component in hexadecimal, which identifies the module.

@@ -16,6 +16,7 @@ use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     files::{self, write_failure},
+    modules,
     output::{Output, quoted},
 };
 use telegraft_proto::v1::{AccessEntry, access_entry::Kind};
@@ -103,7 +104,8 @@ pub fn sign_module(SignArgs { file, signing_key }: &SignArgs, output: Output) ->
     let der = PrivatePkcs8KeyDer::from_pem_slice(files::read_text(signing_key)?.as_bytes()).ok();
     let key = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());
     let key = key.ok_or_else(|| not_a_key(signing_key, "private"))?;
-    let module = files::read_bytes(file)?;
+    // Hosts check the signature of the component, so a core module must become one first.
+    let module = modules::read(file)?;
     if !module.starts_with(WASM_MAGIC) {
         return Err(Failure::usage(format!("{} is not a WebAssembly component", file.display())));
     }
