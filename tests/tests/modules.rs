@@ -344,7 +344,7 @@ async fn bad_modules_are_refused_with_a_reason_and_nothing_is_replicated() -> Re
         ("garbage", garbage, &["component", "wasm", "magic"]),
         ("a core module", CORE_MODULE.to_vec(), &["component"]),
         ("a component for another world", EMPTY_COMPONENT.to_vec(), &["telegraft:machine", "export", "world"]),
-        ("a foreign import", component_with_a_foreign_import("wasi:filesystem/types@0.2.0"), &["wasi:filesystem"]),
+        ("a foreign import", component_with_a_foreign_import("wasi:keyvalue/store@0.2.0"), &["wasi:keyvalue"]),
         ("half a module", truncated, &[]),
         ("a damaged module", damaged, &[]),
         ("too large a file", vec![0; 1_048_577], &["1048576", "large", "1 MiB", "1MiB"]),

@@ -119,6 +119,8 @@ pub enum ClusterFeature {
     RecordedRestores,
     /// Modules may wait, set statuses, read `continuity`, serve streams in steps, and declare linearizable reads.
     GeneralServices,
+    /// Modules may import WASI 0.2.
+    Wasi,
     /// A write can carry the time of its first attempt.
     FirstAttempts,
 }
@@ -178,6 +180,7 @@ impl ClusterFeature {
             | Self::LogBundles
             | Self::RecordedRestores
             | Self::GeneralServices
+            | Self::Wasi
             | Self::FirstAttempts => 13,
         }
     }

@@ -74,6 +74,12 @@ pub enum Trap {
     AllocationTooLarge,
     #[error("it broke a rule of the component model")]
     BrokeComponentModel,
+    #[error("it called exit, as some runtimes do after a panic; its log may say why")]
+    Exited,
+    #[error("it called a function of WASI that is not available; for HTTP, use the import telegraft:machine/calls")]
+    UnavailableWasi,
+    #[error("it has too many handles of WASI open, or waits for too many at once")]
+    TooManyHandles,
 }
 
 /// A defect of an uploaded module.
@@ -321,7 +327,9 @@ pub enum Cause {
 
     #[error("{}", limit_text(*limit, *max, *actual))]
     LimitReached { limit: Limit, max: u64, actual: Option<u64> },
-    #[error("the call passed more than {max} bytes to the store and the log")]
+    #[error(
+        "the call passed more than {max} bytes to the store, the log and other imports; each use of one counts too"
+    )]
     HandedOver { max: u64 },
     #[error("the read was canceled")]
     QueryCanceled,

@@ -85,7 +85,10 @@ all!(
     BadConversion,
     OutOfFuel,
     AllocationTooLarge,
-    BrokeComponentModel
+    BrokeComponentModel,
+    Exited,
+    UnavailableWasi,
+    TooManyHandles
 );
 
 /// Examples of the cause after this one, by number; empty after the last. A new variant does not compile without an arm

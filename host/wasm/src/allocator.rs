@@ -19,9 +19,11 @@ use wasmtime::{
                 component::{Component, VMComponentOffsets},
             },
         },
-        ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower,
+        ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower, ResourceType,
     },
 };
+
+use crate::any_type::AnyType;
 
 /// The limit while no guest runs. Wasmtime sets a new one at the next call of a guest.
 const NO_LIMIT: usize = usize::MAX;
@@ -41,6 +43,13 @@ pub(crate) struct Interface<'l, T: 'static>(LinkerInstance<'l, T>);
 impl<T> Imports<T> {
     pub(crate) fn new(engine: &Engine) -> Self {
         Self(Linker::new(engine))
+    }
+
+    /// Begins with all that `base` offers. A later definition of a name replaces an earlier one.
+    pub(crate) fn extending(base: &Linker<T>) -> Self {
+        let mut linker = base.clone();
+        linker.allow_shadowing(true);
+        Self(linker)
     }
 
     pub(crate) fn interface(&mut self, name: &str) -> wasmtime::Result<Interface<'_, T>> {
@@ -70,6 +79,23 @@ impl<T> Interface<'_, T> {
         run: impl Fn(StoreContextMut<'_, T>, P) -> wasmtime::Result<()> + Send + Sync + 'static,
     ) -> wasmtime::Result<()> {
         self.0.func_wrap(name, run)
+    }
+
+    /// Offers a function of any type, which always unwinds the guest.
+    pub(crate) fn failure(
+        &mut self,
+        name: &str,
+        fail: impl Fn(StoreContextMut<'_, T>) -> wasmtime::Error + Send + Sync + 'static,
+    ) -> wasmtime::Result<()> {
+        self.0.func_wrap(name, move |store, _: AnyType| Err::<AnyType, _>(fail(store)))
+    }
+
+    /// Offers a type of resource. `close` gets the key of each handle that the guest drops.
+    pub(crate) fn resource(&mut self, name: &str, ty: ResourceType, close: fn(&mut T, u32)) -> wasmtime::Result<()> {
+        self.0.resource(name, ty, move |mut store, key| {
+            close(store.data_mut(), key);
+            Ok(())
+        })
     }
 }
 

@@ -34,7 +34,7 @@ const STORED_BYTES: usize = 256;
 /// The text and the parameters of a statement.
 type Statement = (String, Vec<BudgetedItem<store::Value>>);
 
-/// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all
+/// Creates the linker, which offers the contract's imports to guests. The store and the log are the same in all
 /// its versions.
 pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerError> {
     let mut linker = Imports::new(engine);
@@ -296,7 +296,7 @@ impl GuestState {
 
     /// Counts bytes that the guest passes to the host, even if the call fails: copying and checking them consumes no
     /// fuel. Also ends a canceled read.
-    fn count_passed_bytes(&mut self, bytes: usize) -> wasmtime::Result<()> {
+    pub(crate) fn count_passed_bytes(&mut self, bytes: usize) -> wasmtime::Result<()> {
         if self.call.database.as_ref().is_some_and(|database| database.is_canceled()) {
             return Err(self.end(Cause::QueryCanceled.into()));
         }
@@ -305,6 +305,14 @@ impl GuestState {
             return Ok(());
         }
         Err(self.end(Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into()))
+    }
+
+    /// Ends a short read that is about to log. It may be abandoned and run again, which would log its lines twice.
+    pub(crate) fn cancel_short_read(&mut self) -> wasmtime::Result<()> {
+        if self.call.database.as_deref().is_some_and(Database::is_in_short_read) {
+            return Err(self.end(Cause::QueryCanceled.into()));
+        }
+        Ok(())
     }
 }
 
@@ -327,11 +335,7 @@ impl log::Host for GuestState {
         if self.call.lines.record_location(level, &message) {
             return Ok(());
         }
-        // A short read may be abandoned and run again, which would log its lines twice. So a short read that logs is
-        // canceled here, before it has written a line.
-        if self.call.database.as_deref().is_some_and(Database::is_in_short_read) {
-            return Err(self.end(Cause::QueryCanceled.into()));
-        }
+        self.cancel_short_read()?;
         self.call.lines.write(&self.module, level, &message);
         Ok(())
     }

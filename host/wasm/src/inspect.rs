@@ -13,7 +13,7 @@ use wasmtime::{
     component::{Component, types::ComponentItem},
 };
 
-use crate::{bindings::Contract, method_options, restore::part_prefix};
+use crate::{bindings::Contract, method_options, restore::part_prefix, wasi};
 
 /// Maximum bytes of a module's name, and of its version.
 const LABEL_BYTES_MAX: usize = 64;
@@ -60,8 +60,8 @@ pub enum BadModule {
     NotWasm(&'static str),
     /// The file is a core module, not a component.
     #[error(
-        "this is a core Wasm module, not a component; make a component of it, with the crate wit-component or \
-         `wasm-tools component new`, from a module built against wit/machine.wit"
+        "this is a core Wasm module, not a component; build it against wit/machine.wit, and make a component of it \
+         with `telegraft module upload` or `wasm-tools component new`"
     )]
     CoreModule,
     /// The module is too complex to compile, according to counts of its bytes.
@@ -77,7 +77,8 @@ pub enum BadModule {
     Invalid(#[source] RefusalSource),
     /// The module has an import that hosts do not offer.
     #[error(
-        "the module imports {name}, which is not offered to state machines{hint}; a module may import {} only",
+        "the module imports {name}, which is not offered to state machines{hint}; a module may import {} \
+         and WASI 0.2 only",
         Contract::NEWEST.importable_interfaces().join(", ")
     )]
     ForeignImport {
@@ -231,7 +232,7 @@ pub(crate) struct Interfaces {
 }
 
 /// Returns the names of the imports and exports of the module with this digest. Refuses those that are not part of the
-/// world.
+/// world or of WASI.
 pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Digest) -> Result<Interfaces, BadModule> {
     let ty = component.component_type();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
@@ -248,7 +249,7 @@ pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Diges
     // refusal.
     let offered = contract
         .map_or_else(|| Contract::ALL.map(Contract::importable_interfaces).concat(), Contract::importable_interfaces);
-    if let Some(name) = imports.iter().find(|name| !offered.contains(name)) {
+    if let Some(name) = imports.iter().find(|name| !offered.contains(name) && !wasi::is_interface(name)) {
         return Err(BadModule::ForeignImport { name: name.clone(), hint: import_hint(name) });
     }
     let Some(contract) = contract else {
@@ -260,12 +261,8 @@ pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Diges
 
 /// Advice for a well-known import that hosts do not offer. It begins with "; ", and is empty if there is none.
 fn import_hint(import: &str) -> &'static str {
-    if import.starts_with("wasi:clocks") {
-        "; the time comes with the context of each call"
-    } else if import.starts_with("wasi:random") {
-        "; randomness comes with the context of each call"
-    } else if import.starts_with("wasi:") {
-        "; build for wasm32-unknown-unknown instead of a WASI target"
+    if import.starts_with("wasi:") {
+        "; it is not a stable interface of WASI 0.2, so build for that version, and without WASI's further proposals"
     } else if import.starts_with("telegraft:machine/") {
         "; it is made for another version of the contract"
     } else {

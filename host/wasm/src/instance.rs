@@ -1,6 +1,6 @@
 //! Guest instances and the calls into them: sets the limits before each call, and classifies its end.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use telegraft_ports::{
@@ -25,6 +25,7 @@ use crate::{
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
     pages::PageMap,
     prepared::{ExportedFunctions, PreparedModule},
+    random::RandomStream,
     replies::{AwaitedRead, Deferral, ReplyWishes},
     restore::{MemoryImage, RestoreState},
     slots::{Capacity, CapacityShare},
@@ -245,7 +246,9 @@ impl Guest {
         store.limiter(|state| state);
         store.set_hostcall_fuel(HOSTCALL_BYTES_MAX);
         store.set_fuel(fuel.unwrap_or(INSTANTIATION_FUEL)).map_err(engine_fault)?;
-        match pre.instantiate(&mut store) {
+        let instantiated = pre.instantiate(&mut store);
+        let call = store.data_mut().finish_instantiation();
+        match instantiated {
             Ok(instance) => {
                 let exports = Exports { instance, functions: Arc::clone(functions), last_checked: None };
                 Ok(Guest {
@@ -259,7 +262,7 @@ impl Guest {
                     kept: None,
                 })
             }
-            Err(error) => Err(match mem::take(&mut store.data_mut().call).ended {
+            Err(error) => Err(match call.ended {
                 Some(ended) => ended,
                 None => match error.downcast_ref::<Trap>() {
                     Some(trap) => trap_cause(*trap, /* instantiating */ true).into(),
@@ -274,8 +277,12 @@ impl Guest {
 
     /// Reserves what the instance needs to be kept between calls: one of `slots`, and its memory in the host's budget.
     /// A new slot is taken only if `reserve` slots stay free. Returns whether the instance has both now; if not, it
-    /// keeps neither.
+    /// keeps neither. An instance whose [handles](crate::handles) have changed is never kept.
     pub(crate) fn take_slot(&mut self, slots: &Capacity, reserve: usize) -> bool {
+        if self.store.data().handles.has_changed {
+            self.kept = None;
+            return false;
+        }
         let take_new_slot = || Some((slots.take(1, reserve)?, HOST.empty_reservation(Holder::Instances)));
         let bytes = self.memory_bytes() as u64;
         if let Some((slot, mut held)) = self.kept.take().or_else(take_new_slot)
@@ -327,14 +334,15 @@ impl Guest {
     ) -> (Option<Box<Database>>, Result<Bytes, CallAbort>) {
         let started_at = watch::begin(ctx.index, matches!(ask, GuestRequest::Apply { .. }));
         let reply_bytes_max = self.store.data().limits.reply_bytes;
+        let is_read = matches!(ask, GuestRequest::Query { .. });
         // The guest's memory counts in the host's budget for as long as the call runs.
-        let _running =
-            HOST.begin_call(if matches!(ask, GuestRequest::Query { .. }) { TaskKind::Read } else { TaskKind::Entry });
+        let _running = HOST.begin_call(if is_read { TaskKind::Read } else { TaskKind::Entry });
         if !memory::grow(self.memory_bytes() as u64) {
             return (Some(database), Err(MachineFault::oversized().into()));
         }
         let wishes = ReplyWishes::new(ask.deferral());
-        let call = CallState { database: Some(database), time_us: ctx.time_us, wishes, ..CallState::default() };
+        let random = RandomStream::new(ctx.entropy, is_read);
+        let call = CallState { database: Some(database), time_us: ctx.time_us, wishes, random, ..CallState::default() };
         let (mut call, answer) = self.call(call, |store, exports| exports.ask(store, ctx, ask));
         self.awaited_read = call.wishes.take_awaited_read();
         let answer = match answer {
@@ -376,9 +384,9 @@ impl Guest {
         if let Err(error) = self.store.set_fuel(fuel) {
             return (call, Err(engine_fault(error).into()));
         }
-        self.store.data_mut().call = call;
+        self.store.data_mut().begin_call(call);
         let result = run(&mut self.store, &mut self.exports);
-        let mut call = mem::take(&mut self.store.data_mut().call);
+        let mut call = self.store.data_mut().finish_call();
         self.refused_growth = call.refused_growth;
         if let Some(grace) = &call.grace {
             // What the guest has done in its grace must not count, so these go back to their values at the call's end.
@@ -426,7 +434,7 @@ impl Guest {
     /// Makes the instance fresh again. Returns its module's digest, and the bytes of its memory that it does not share
     /// with other instances. Returns `None` if it cannot be restored, and must be dropped.
     pub(crate) fn restore(&mut self, pages: &PageMap) -> Option<(Digest, usize)> {
-        if self.dead {
+        if self.dead || self.store.data().handles.has_changed {
             return None;
         }
         let origin = self.origin.as_mut()?;

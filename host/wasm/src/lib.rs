@@ -29,10 +29,12 @@
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
 //! | `budgeted` | the memory of the lists that a guest passes to an import |
-//! | `allocator` | the stack limit of a guest's allocator, within an import |
+//! | `any_type`, `allocator` | the type of imports that only fail; the stack limit of a guest's allocator, within an import |
+//! | `clock`, `random`, `printing`, `handles` | the data behind WASI |
 //! | `outgoing` | which calls of HTTP servers and other machines a module may make |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
 //! | `grace` | the time after the end of a call in which an interpreter can log where it was |
+//! | `wasi` | a deterministic WASI 0.2 |
 //! | `pages`, `restore` | the written pages of a memory; making a used instance fresh again |
 //! | `prepared`, `instance` | a module ready to be instantiated; an instance, and the calls into it |
 //! | `spares` | the restored instances that wait for a call |
@@ -43,12 +45,15 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod allocator;
+mod any_type;
 mod bindings;
 mod budgeted;
+mod clock;
 mod compiler;
 mod costs;
 mod engine;
 mod grace;
+mod handles;
 mod imports;
 mod inspect;
 mod instance;
@@ -59,6 +64,8 @@ pub mod outgoing;
 mod outputs;
 mod pages;
 mod prepared;
+mod printing;
+mod random;
 mod replies;
 mod restore;
 mod slots;
@@ -66,6 +73,7 @@ mod spares;
 mod stack;
 mod state;
 mod traps;
+mod wasi;
 mod watch;
 
 pub use bindings::Contract;

@@ -30,7 +30,7 @@ use crate::{bindings::telegraft::machine::log::Level, stack::Stack, watch};
 const LINES_PER_CALL_MAX: u32 = 100;
 
 /// Maximum bytes of a log line, which may have several lines of text; the rest is cut off.
-const LINE_BYTES_MAX: usize = 4 << 10;
+pub(crate) const LINE_BYTES_MAX: usize = 4 << 10;
 
 const POSITION_PREFIX: &str = "telegraft:at\n";
 const HANDLER_PREFIX: &str = "telegraft:handler\n";
@@ -136,6 +136,11 @@ impl CallLog {
     pub(crate) fn succeed(self, index: u64, module: &Arc<str>, has_stored: bool) {
         let place = self.overflow.map_or(GuestLocation { position: None, ..self.place }, |place| *place);
         OVERFLOW.set(has_stored.then(|| (index, Arc::clone(module), place)));
+    }
+
+    /// Whether the call has logged as many lines as it may.
+    pub(crate) fn is_full(&self) -> bool {
+        self.count >= LINES_PER_CALL_MAX
     }
 
     /// Logs a line of the guest, unless the call has logged too many.

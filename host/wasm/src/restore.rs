@@ -7,10 +7,11 @@
 //! | the bytes of memories, also those that the host writes | each page that [may differ](crate::pages) is compared with an [`MemoryImage`], and copied back |
 //! | mutable globals | a function that is added to the module copies them back |
 //! | the sizes of memories, and with them the limiter's count | an instance that has grown is dropped |
-//! | tables, segments, handles of resources | a module that could change them is not made restorable |
+//! | tables, segments, handles of the module's own resources | a module that could change them is not made restorable |
+//! | [handles of WASI](crate::handles) | an instance is dropped if a call has opened or closed one |
 //! | Wasmtime's flags of the component | a call that returns sets them back, after its post-return function. Any other end drops the instance |
 //! | elements of tables that Wasmtime fills in at their first use | that takes no fuel, and they have the same value before and after |
-//! | fuel, limits, the data of the call | the host sets them for each call |
+//! | fuel, limits, the data of the call, with the clocks and streams of WASI | the host sets them for each call |
 //!
 //! A component cannot export memories or globals. So a restorable module has further exports, its *parts*, which
 //! `compiler::extend` adds: one for each memory, and one for each other core instance with mutable globals. A part is a

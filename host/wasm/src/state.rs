@@ -1,13 +1,14 @@
 //! The data of an instance in its Wasmtime store, and the limits on the growth of its memory.
 
-use std::sync::Arc;
+use std::{mem, sync::Arc};
 
 use telegraft_ports::{CallAbort, Cause, FaultKind, MachineFault, cause::Limit, memory};
 use telegraft_sqlite::{Continuity, Database};
 use wasmtime::ResourceLimiter;
 
 use crate::{
-    engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::CallLog, replies::ReplyWishes, stack::without_stack,
+    clock::MonotonicClock, engine::TABLE_ELEMENTS_MAX, handles::HandleTable, limits::InstanceLimits, lines::CallLog,
+    printing::StandardStreams, random::RandomStream, replies::ReplyWishes, stack::without_stack,
 };
 
 /// Bytes beyond its limit that an interpreter may take in a [`Grace`], to format a stack.
@@ -20,6 +21,11 @@ pub(crate) struct GuestState {
     pub module: Arc<str>,
     /// The running call. Instantiation counts as one.
     pub call: CallState,
+    /// Whether the running call is the instantiation.
+    pub is_instantiating: bool,
+    pub handles: HandleTable,
+    /// The clock at the end of the instantiation. No call begins before that time.
+    clock_at_start: MonotonicClock,
     memory_used: u64,
 }
 
@@ -45,6 +51,12 @@ pub(crate) struct CallState {
     pub wishes: ReplyWishes,
     /// The machine's record for the import `continuity`, once the guest has asked for it.
     pub continuity: Option<Continuity>,
+    /// The monotonic clock of WASI.
+    pub clock: MonotonicClock,
+    /// The random bytes of WASI.
+    pub random: RandomStream,
+    /// The standard output and error of WASI.
+    pub streams: StandardStreams,
 }
 
 /// The time after the end of a call in which the guest may log where it was. Nothing else that it does has an effect:
@@ -79,7 +91,37 @@ impl CallState {
 
 impl GuestState {
     pub(crate) fn new(limits: InstanceLimits, module: Arc<str>) -> GuestState {
-        GuestState { limits, module, call: CallState::default(), memory_used: 0 }
+        GuestState {
+            limits,
+            module,
+            call: CallState::default(),
+            is_instantiating: true,
+            handles: HandleTable::default(),
+            clock_at_start: MonotonicClock::default(),
+            memory_used: 0,
+        }
+    }
+
+    /// Ends the instantiation, and returns its data. Each call begins with the handles that it has left.
+    pub(crate) fn finish_instantiation(&mut self) -> CallState {
+        self.is_instantiating = false;
+        self.handles.has_changed = false;
+        self.clock_at_start = self.call.clock;
+        self.finish_call()
+    }
+
+    /// Begins a call with this data.
+    pub(crate) fn begin_call(&mut self, mut call: CallState) {
+        call.clock = self.clock_at_start;
+        call.clock.skip_to(call.time_us.saturating_mul(1_000));
+        self.call = call;
+    }
+
+    /// Takes the data of the call that has ended.
+    pub(crate) fn finish_call(&mut self) -> CallState {
+        let mut call = mem::take(&mut self.call);
+        call.streams.finish(&mut call.lines, &self.module);
+        call
     }
 
     /// The size of the instance's memories together, in bytes.

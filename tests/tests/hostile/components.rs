@@ -195,8 +195,8 @@ fn malformed() -> Vec<Sample> {
     junk_section.extend([0x3f, 0x04, 1, 2, 3, 4]);
     let mut cut_section = CHAT.to_vec();
     cut_section.extend([0x00, 0xff, 0xff, 0xff, 0xff, 0x0f]);
-    let wasi = r#"(component (import "wasi:clocks/wall-clock@0.2.0" (instance (export "now" (func (result u64))))))"#;
-    let random = r#"(component (import "wasi:random/random@0.2.0" (instance (export "get" (func (result u64))))))"#;
+    let wasi = r#"(component (import "wasi:clocks/wall-clock@0.3.0" (instance (export "now" (func (result u64))))))"#;
+    let proposal = r#"(component (import "wasi:keyvalue/store@0.2.0" (instance (export "open" (func)))))"#;
     let another_version = r#"(component (import "telegraft:machine/store@9.0.0" (instance)))"#;
     let wrong_type = r#"(component (import "telegraft:machine/store@0.1.0" (instance (export "execute" (func)))))"#;
     let hollow = r#"(component (instance $i) (export "telegraft:machine/machine@0.1.0" (instance $i)))"#;
@@ -211,8 +211,8 @@ fn malformed() -> Vec<Sample> {
         refused("a section of an unknown kind", junk_section, &["not valid"]),
         refused("a section beyond the end", cut_section, &["not valid"]),
         refused("a core module", wat::parse_str("(module)").expect("WebAssembly text"), &["core Wasm module"]),
-        refused("a WASI clock", component(wasi), &["time comes with the context"]),
-        refused("a WASI random source", component(random), &["randomness comes with the context"]),
+        refused("another version of WASI", component(wasi), &["not a stable interface of WASI 0.2"]),
+        refused("a proposal for WASI", component(proposal), &["not a stable interface of WASI 0.2"]),
         refused("another version of the contract", component(another_version), &["another version"]),
         refused("an import of another type", component(wrong_type), &["telegraft:machine/machine"]),
         refused("an export without functions", component(hollow), &["does not fit the world"]),

@@ -8,6 +8,7 @@ mod honest;
 mod outcomes;
 mod replies;
 mod scripts;
+mod wasi;
 
 use std::{fs, time::Duration};
 

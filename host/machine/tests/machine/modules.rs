@@ -85,10 +85,10 @@ fn bad_files_are_refused_with_the_reason() {
         (PROBE.core(), "core Wasm module, not a component"),
         (truncated, "not valid"),
         (
-            foreign("wasi:clocks/wall-clock@0.2.0"),
-            "wasi:clocks/wall-clock@0.2.0, which is not offered to state machines; the time",
+            foreign("wasi:clocks/wall-clock@0.3.0"),
+            "wasi:clocks/wall-clock@0.3.0, which is not offered to state machines; it is not a stable",
         ),
-        (foreign("wasi:cli/environment@0.2.0"), "wasm32-unknown-unknown"),
+        (foreign("wasi:keyvalue/store@0.2.0"), "and WASI 0.2 only"),
         (foreign("telegraft:machine/store@0.9.0"), "another version of the contract"),
         (foreign("who:knows/what"), "may import telegraft:machine/types@0.2.0"),
         (wat("(component)"), "exports nothing"),

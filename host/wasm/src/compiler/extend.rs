@@ -172,8 +172,7 @@ fn only_forwards(component: &[u8]) -> Option<bool> {
 }
 
 /// Whether none of these canonical functions creates a handle of a resource, which would be state that no part
-/// restores. The host passes no resources either, so the tables of handles stay empty. Returns `None` if the section
-/// cannot be parsed.
+/// restores. Those that the host creates are [tracked](crate::handles). Returns `None` if the section cannot be parsed.
 fn makes_no_handles(section: &[u8]) -> Option<bool> {
     use CanonicalFunction::{Lift, Lower, ResourceDrop, ResourceRep};
     let mut functions = ComponentCanonicalSectionReader::new(BinaryReader::new(section, 0)).ok()?.into_iter();

@@ -49,6 +49,7 @@ use crate::{
     slots::{Capacity, SlotGuard, Slots},
     spares::InstancePool,
     state::GuestState,
+    wasi,
 };
 
 /// Number of modules that may be compiled ahead of their activation at a time. A log that is applied again may bring
@@ -372,9 +373,8 @@ impl Compiler {
     fn link(&self, digest: &Digest, component: &Component) -> Result<PreparedModule, BadModule> {
         let interfaces = check_world(&self.inner.engine, component, digest)?;
         let contract = interfaces.contract;
-        self.inner
-            .linker
-            .instantiate_pre(component)
+        wasi::linker_for(component, &self.inner.linker)
+            .and_then(|linker| linker.instantiate_pre(component))
             .and_then(|pre| PreparedModule::new(*digest, pre, interfaces))
             .map_err(|error| {
                 BadModule::WrongTypes(

@@ -9,10 +9,11 @@ use telegraft_wasm::{Context, Guest, GuestRequest};
 pub const LIMITS: SqlLimits =
     SqlLimits { sql_steps: 100_000, rows: 10, result_bytes: 1 << 16, value_bytes: 1 << 18, database_bytes: 1 << 20 };
 
-/// The context of every call.
 const CONTEXT: Context = Context { index: 1, time_us: 2, entropy: (3, 4) };
 
 pub struct TestDatabase {
+    /// The context of every call.
+    pub context: Context,
     folder: tempfile::TempDir,
     /// `None` during a call, which has the database.
     database: Option<Box<Database>>,
@@ -24,7 +25,7 @@ impl TestDatabase {
         let folder = tempfile::tempdir().expect("folder");
         let database = Database::open_writer(&folder.path().join("machine.db")).expect("database");
         database.host().execute_batch(&format!("CREATE TABLE _telegraft_meta(id INTEGER); {sql}")).expect("SQL");
-        TestDatabase { folder, database: Some(Box::new(database)) }
+        TestDatabase { context: CONTEXT, folder, database: Some(Box::new(database)) }
     }
 
     /// Makes a guest apply a write, in a transaction of its own.
@@ -32,9 +33,12 @@ impl TestDatabase {
         let mut database = self.database.take().expect("the database");
         database.begin().expect("begin");
         database.effects().begin(i64::MAX);
-        database.enter_guest(&LIMITS, &CONTEXT.stamp(), None);
-        let (database, answer) =
-            guest.ask(database, CONTEXT, &GuestRequest::Apply { method, payload: payload.as_bytes(), caller: None });
+        database.enter_guest(&LIMITS, &self.context.stamp(), None);
+        let (database, answer) = guest.ask(
+            database,
+            self.context,
+            &GuestRequest::Apply { method, payload: payload.as_bytes(), caller: None },
+        );
         let mut database = database.expect("it comes back however the call ended");
         database.leave_guest();
         if answer.is_ok() { database.commit() } else { database.roll_back() }.expect("the end of the transaction");
@@ -45,9 +49,9 @@ impl TestDatabase {
     /// Makes a guest answer a read, on a connection of its own.
     pub fn query(&self, guest: &mut Guest, payload: &str, cancellation: &Cancellation) -> Result<Bytes, Cause> {
         let mut database = Database::open_reader(&self.folder.path().join("machine.db")).expect("database");
-        database.enter_query(&LIMITS, &CONTEXT.stamp(), cancellation);
+        database.enter_query(&LIMITS, &self.context.stamp(), cancellation);
         let ask = GuestRequest::Query { method: "", payload: payload.as_bytes(), caller: None };
-        guest.ask(Box::new(database), CONTEXT, &ask).1.map_err(cause)
+        guest.ask(Box::new(database), self.context, &ask).1.map_err(cause)
     }
 
     /// The text that a SQL query returns.

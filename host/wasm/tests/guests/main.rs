@@ -1,5 +1,5 @@
 //! Tests guests without a machine: real components in real instances, over a small SQLite database. Covers the ends of
-//! calls, the functions of the store, restored instances, and refused components.
+//! calls, the functions of the store, WASI, restored instances, and refused components.
 
 mod calls;
 mod database;
@@ -9,3 +9,4 @@ mod proposals;
 mod refused;
 mod restored;
 mod store;
+mod wasi;

@@ -24,7 +24,7 @@ fn a_sound_module_is_described() {
 #[test]
 fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
     let sound = IDLE.build();
-    let clock = r#"(component (import "wasi:clocks/wall-clock@0.2.0" (instance (export "now" (func (result u64))))))"#;
+    let clock = r#"(component (import "wasi:clocks/wall-clock@0.3.0" (instance (export "now" (func (result u64))))))"#;
     let later = r#"(component (import "telegraft:machine/store@9.0.0" (instance)))"#;
     let hollow = r#"(component (instance $i) (export "telegraft:machine/machine@0.1.0" (instance $i)))"#;
     let describing = |describe| Module { describe, ..IDLE }.build();
@@ -35,7 +35,7 @@ fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
         (vec![0; (32 << 20) + 1], |bad| matches!(bad, BadModule::TooLarge { .. })),
         (wasm("(module)"), |bad| matches!(bad, BadModule::CoreModule)),
         (wasm("(component)"), |bad| matches!(bad, BadModule::WrongWorld { exports } if exports == "nothing")),
-        (wasm(clock), |bad| matches!(bad, BadModule::ForeignImport { hint, .. } if hint.contains("the context"))),
+        (wasm(clock), |bad| matches!(bad, BadModule::ForeignImport { hint, .. } if hint.contains("WASI 0.2"))),
         (wasm(later), |bad| matches!(bad, BadModule::ForeignImport { hint, .. } if hint.contains("another version"))),
         (wasm(hollow), |bad| matches!(bad, BadModule::WrongTypes(..))),
         (sound[..sound.len() - 1].to_vec(), |bad| matches!(bad, BadModule::Invalid(_))),
