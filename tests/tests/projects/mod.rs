@@ -12,6 +12,7 @@ mod pending_work;
 mod retries;
 mod revisions;
 mod routes;
+mod scenarios;
 mod sign_in;
 mod socket;
 mod webhooks;

@@ -28,8 +28,8 @@ pub(crate) struct StepStart {
     pub committed: Vec<Index>,
 }
 
-/// Checks the invariants after each entry that was committed since the first step began. The hosts apply entries in
-/// batches, and show only some of the states, so a new machine applies the log again.
+/// Checks the invariants when the first step began, and after each later entry. The hosts apply entries in batches, and
+/// show only some of the states, so a new machine applies the log again.
 pub(crate) fn check_invariants(
     invariants: &[Invariant],
     cluster: &Cluster,
@@ -43,12 +43,15 @@ pub(crate) fn check_invariants(
         for committed in &machine.world.judge().committed {
             replica.apply(std::slice::from_ref(&committed.entry)).map_err(|fault| first.failure(&fault.into()))?;
             let index = committed.entry.index;
-            let Some(step) = starts.iter().rfind(|start| start.committed[number] < index) else { continue };
+            if starts.first().is_none_or(|start| index < start.committed[number]) {
+                continue;
+            }
+            let step = starts.iter().rfind(|start| start.committed[number] < index);
             let reader = replica.reader().ok_or_else(|| first.failure(&Failure::unable("there is no reader")))?;
             for invariant in &own {
                 let rows = invariant.violating_rows(reader).map_err(|failure| invariant.failure(&failure))?;
                 if !rows.values.is_empty() {
-                    return Err(violation(invariant, &rows, index, step.line));
+                    return Err(violation(invariant, &rows, index, step));
                 }
             }
         }
@@ -68,8 +71,12 @@ impl Invariant {
     }
 }
 
-fn violation(invariant: &Invariant, rows: &Rows, index: Index, step_line: Option<usize>) -> StepFailure {
-    let step = step_line.map(|line| format!(", in the step of line {line}")).unwrap_or_default();
+fn violation(invariant: &Invariant, rows: &Rows, index: Index, step: Option<&StepStart>) -> StepFailure {
+    let step = match step {
+        Some(StepStart { line: Some(line), .. }) => format!(", in the step of line {line}"),
+        Some(_) => String::new(),
+        None => ", before the first step".to_owned(),
+    };
     let row_to_json =
         |row: &[SqlValue]| Value::Object(rows.columns.iter().cloned().zip(row.iter().map(value_to_json)).collect());
     let first_rows: Value = rows.values.chunks(rows.columns.len()).take(ROWS_SHOWN_MAX).map(row_to_json).collect();

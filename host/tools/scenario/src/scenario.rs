@@ -16,7 +16,7 @@ use crate::{
     outgoing::Environment,
     servers::Filter,
     service::{Method, Module},
-    unnoticed::FailurePolicy,
+    unnoticed::{Checks, FailurePolicy},
 };
 
 /// A test of a module. The crate documentation describes the file format.
@@ -288,5 +288,10 @@ impl Scenario {
     /// The name of the scenario's file.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Gives the scenario the strict checks of its project, unless its file has the key `checks` itself.
+    pub fn inherit_strict_checks(&mut self) {
+        self.failure_policy.checks.get_or_insert(Checks::Strict);
     }
 }

@@ -16,11 +16,10 @@ use crate::step_failure::StepFailure;
 const ALARMS_SEARCHED_MAX: usize = 1_000;
 
 /// What an unnoticed failure means for a scenario: its key `checks`.
-#[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Checks {
-    /// It is a warning. This is the default, because scenarios of earlier releases pass with such failures.
-    #[default]
+    /// It is a warning.
     Warn,
     /// It fails the seed.
     Strict,
@@ -93,7 +92,8 @@ pub(crate) struct FailureLog {
 /// How a scenario treats failures that no step expects.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FailurePolicy {
-    pub checks: Checks,
+    /// `None` means warnings, because scenarios of earlier releases pass with such failures.
+    pub checks: Option<Checks>,
     /// A failure is expected if its description contains one of these texts.
     pub expected_texts: Vec<String>,
 }
@@ -112,7 +112,7 @@ impl FailurePolicy {
             {
                 continue;
             }
-            if self.checks == Checks::Strict {
+            if self.checks == Some(Checks::Strict) {
                 let what = format!(
                     "{description}\n  what to do: correct the module. If this failure is intended, add a part of its \
                      text to expected_failures at the top of the scenario"

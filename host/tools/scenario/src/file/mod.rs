@@ -227,6 +227,13 @@ impl ScenarioReader<'_> {
     fn invariant(&self, raw: &Spanned<RawInvariant>) -> Result<Invariant, Mistake> {
         let RawInvariant { sql, machine } = raw.get_ref();
         let machine = self.machine_named(machine.as_deref()).or_else(|why| self.mistake_at(&raw.span(), why))?;
+        // As a text of the query, a variable would match no row, and the invariant would always hold.
+        let is_in_query =
+            |name: &&String| sql.contains(&format!("{{{{{name}}}}}")) || sql.contains(&format!("'${name}'"));
+        if let Some(name) = self.variables.iter().find(is_in_query) {
+            let why = format!("an invariant cannot use the variable {name}, because it also holds before any step");
+            return self.mistake_at(&raw.span(), why);
+        }
         Ok(Invariant { line: line_of(self.text, &raw.span()), machine, sql: sql.clone() })
     }
 

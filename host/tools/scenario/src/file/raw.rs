@@ -34,8 +34,7 @@ pub(super) struct RawFile {
     pub step: Vec<Spanned<RawStep>>,
     #[serde(default)]
     pub invariant: Vec<Spanned<RawInvariant>>,
-    #[serde(default)]
-    pub checks: Checks,
+    pub checks: Option<Checks>,
     #[serde(default)]
     pub expected_failures: Vec<Spanned<String>>,
 }

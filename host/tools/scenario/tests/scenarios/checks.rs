@@ -92,6 +92,21 @@ fn an_invariant_that_is_no_valid_query_is_a_mistake_at_its_line() {
     }
 }
 
+#[test]
+fn an_invariant_is_checked_even_if_no_step_writes() {
+    let text = "[[invariant]]\nsql = 'SELECT count(*) FROM votes'\n[[step]]\nread = 'ListPolls'";
+    let failed = fails(&scenario_of(POLL, text).unwrap(), 1);
+    assert!(failed.failure.what.ends_with("violates it, before the first step"), "{failed}");
+}
+
+#[test]
+fn a_variable_in_an_invariant_is_a_mistake() {
+    for variable in ["'{{poll}}'", "'$poll'"] {
+        let message = chain(&scenario_of(POLL, &VOTES.replace("'eve'", variable)).unwrap_err());
+        assert!(message.contains("cannot use the variable poll"), "{message}");
+    }
+}
+
 const LATE_ALARM: &str = r#"
 checks = "strict"
 [chaos]

@@ -24,6 +24,8 @@ use telegraft_scenario::{
     FailedSeed, Mistake, Module, Report, RunError, Scenario, SeedResult, SeedRun, StepFailure, Tally,
 };
 
+use super::author::has_strict_checks;
+
 /// Number of trace lines shown with a failure; a replay shows all.
 const TRACE_LINES_SHOWN: usize = 30;
 
@@ -80,7 +82,10 @@ pub async fn run(args: &TestArgs, output: Output) -> Result<(), Failure> {
     }
     let module = Module::new(bytes)
         .map_err(|failure| Failure::usage(format!("{}: {}", args.file.display(), chain(&failure))))?;
-    let scenario = Scenario::from_file(&args.scenario, &module).map_err(|mistake| mistake_failure(&mistake))?;
+    let mut scenario = Scenario::from_file(&args.scenario, &module).map_err(|mistake| mistake_failure(&mistake))?;
+    if has_strict_checks(&args.scenario)? {
+        scenario.inherit_strict_checks();
+    }
     match args.seed {
         Some(seed) => run_one(args, &scenario, seed, output),
         None => run_many(args, scenario, output).await,
@@ -200,7 +205,8 @@ fn print_warnings(tally: &Tally, output: Output) {
         output.line(&format!("warning: {warning}"));
     }
     if !tally.warnings.is_empty() {
-        output.line("To make such failures fail the test, put checks = \"strict\" at the top of the scenario.");
+        output
+            .line("To make such failures fail the test, put checks = \"strict\" in telegraft.toml or in the scenario.");
     }
 }
 
