@@ -130,7 +130,7 @@ pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildEr
         return Ok(before);
     }
     require_node()?;
-    let manager = PackageManager::of(root);
+    let manager = PackageManager::installer_of(root)?;
     if let Some(advice) = manager.install_advice() {
         require_installed(root, &parsed, manager, advice)?;
         return generated.record_inputs("node", &[&before]).map(|()| before);
