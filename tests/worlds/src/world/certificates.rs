@@ -13,6 +13,8 @@ use super::{
     operator::Operator,
 };
 
+/// What `status` says of a certificate that is due in a held cluster.
+pub const AWAITS_RELEASE: &str = "orders none before its release";
 /// By how much the hosts' clocks, in whole seconds, may shorten a pause.
 const SKEW: Duration = Duration::from_secs(5);
 /// More than the longest pause between two attempts.
@@ -85,7 +87,7 @@ async fn copy(operator: &Operator, ca: &Authority) -> Result<()> {
     operator.insist("backup certified.tar").await?;
     let copy = operator.start_copy(&ca.hosts, &ca.outside, "certified.tar").await?;
     ca.stage.until("a restored cluster lacks its certificate", async || presented(ca, copy).await).await?;
-    until_noted(operator, copy, "orders none before its release").await?;
+    until_noted(operator, copy, AWAITS_RELEASE).await?;
     sleep(RETRY_TIME).await;
     ca.hosts.kill(copy)
 }

@@ -1,9 +1,10 @@
 //! Losses of the whole cluster, and of most of its hosts. The operator follows the runbooks in docs/operating/repair.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::{
+    certificates::AWAITS_RELEASE,
     operator::objects,
     restores::Permissions,
     shops::{Expected, Pace, VENUE},
@@ -34,7 +35,7 @@ impl Trade<'_> {
         };
         let restored = operator.follow(first_host, first).await?;
         stage.occurs(if place == CLUSTER_FILE { Feature::RestoredFile } else { Feature::RestoredArchive });
-        operator.until_healthy().await?;
+        self.until_ready_for_release().await?;
         operator.insist("cluster balance").await?;
 
         // A command that has only continued with the records has no machines to name.
@@ -69,7 +70,7 @@ impl Trade<'_> {
         for webhook in objects(&operator.insist("webhook list").await?["webhooks"]) {
             operator.insist(&format!("webhook remove {}", name(webhook, "name")?)).await?;
         }
-        operator.until_healthy().await?;
+        self.until_ready_for_release().await?;
         operator.insist("cluster balance").await?;
         shops.create_missing().await?;
         shops.create_webhook().await?;
@@ -79,6 +80,23 @@ impl Trade<'_> {
         // The survivor's replicas need not be from one moment.
         shops.check(Expected::Anything).await?;
         shops.sell_and_mail(VENUE).await
+    }
+
+    /// Waits until all members have joined, and `status` finds no problem that an operator could remove before the
+    /// release. A held cluster orders no certificates, and those of a world expire within seconds.
+    async fn until_ready_for_release(&self) -> Result<()> {
+        let stage = self.episode.stage;
+        let is_ready = async || {
+            let members = self.episode.hosts.members();
+            let ran = self.operator.attempt(stage.pick(&members), "status").await?;
+            let troubles: Vec<&str> = objects(&ran.document["troubles"]).filter_map(Value::as_str).collect();
+            let needs_release = !troubles.is_empty() && troubles.iter().all(|text| text.contains(AWAITS_RELEASE));
+            let status = if needs_release { ran.document } else { ran.result()? };
+            let shown = objects(&status["hosts"]).count();
+            ensure!(shown == members.len(), "`status` shows {shown} hosts");
+            Ok(())
+        };
+        stage.until("the cluster does not become healthy", is_ready).await
     }
 
     /// Kills all hosts while calls are on their way, and wipes their disks, except for one.
