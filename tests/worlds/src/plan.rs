@@ -46,7 +46,7 @@ pub struct Plan {
     /// Draw nothing that needs healing, shared chunks or revisions, as for a program below feature level 12
     #[arg(long)]
     pub no_healing: bool,
-    /// Draw no deferred machines, canceled revisions, rolling restarts, buckets or waiting calls, and check no conditions, as for a program below feature level 13
+    /// Draw no deferred machines, canceled revisions, rolling restarts, buckets, waiting calls or named migrations, and check no conditions, as for a program below feature level 13
     #[arg(long)]
     pub no_deferrals: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
@@ -143,6 +143,14 @@ pub enum Operation {
     LeaveDeploy,
     /// Restores a project from before its last deployment, which has closed a route
     RestoreProject,
+    /// Deploys named migrations, while clients write and a first write creates a machine
+    DeployMigration,
+    /// Rolls such a deployment back, or finds that refused after a merge; may deploy it again
+    UndoMigration,
+    /// Replaces a machine by a backup from before a migration, during or after the deployment
+    RestoreUnmigrated,
+    /// Deploys a migration that would lose a row, with strict checks; may then confirm the loss
+    RefuseDataLoss,
     /// Uploads, attaches and deletes files, and breaks an upload; may restore an archived state
     Attach,
     /// Replaces a machine by a backup with files that it has deleted since
@@ -277,6 +285,7 @@ pub enum Feature {
     RefusedForSpace,
     WroteSql,
     RefusedMigration,
+    RefusedDataLoss,
     LiveResult,
     InterruptedDeployment,
     FailedRevision,
@@ -368,6 +377,7 @@ impl Operation {
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
             O::BreakBucket | O::DamageBackup | O::Queue => None,
+            O::DeployMigration | O::UndoMigration | O::RestoreUnmigrated | O::RefuseDataLoss => None,
         }
     }
 
@@ -380,6 +390,12 @@ impl Operation {
         matches!(self, Self::UndoDeploy | Self::RaceDeploys | Self::LeaveDeploy | Self::RestoreProject)
             || matches!(self, Self::DeployBesideBroken | Self::DeferMachine | Self::CancelDeploy)
             || self.has_users()
+            || self.has_ledger()
+    }
+
+    /// Whether its project's versions have migrations.
+    pub fn has_ledger(self) -> bool {
+        matches!(self, Self::DeployMigration | Self::UndoMigration | Self::RestoreUnmigrated | Self::RefuseDataLoss)
     }
 
     /// Whether its project has files or sign-in.
@@ -412,6 +428,7 @@ impl Operation {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
             || matches!(self, Self::SlowLinks | Self::BreakController | Self::Queue)
             || self.needs_bucket()
+            || self.has_ledger()
     }
 
     /// Whether it waits for the cluster to move replicas by itself.

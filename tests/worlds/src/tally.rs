@@ -36,7 +36,7 @@ impl Tally {
         let mut table = String::new();
         let mut row = |head: &str, cells: Vec<String>| {
             let cells = cells.iter().zip(&faults).map(|(cell, fault)| format!("{cell:>0$}", fault.len()));
-            let _ = writeln!(table, "{head:16} {}", cells.collect::<Vec<_>>().join(" "));
+            let _ = writeln!(table, "{head:20} {}", cells.collect::<Vec<_>>().join(" "));
         };
         row("", faults.clone());
         for operation in names::<Operation>() {

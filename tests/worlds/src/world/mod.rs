@@ -21,6 +21,7 @@
 //! | `gate.rs`, `overlap.rs` | routes that are flooded and closed, and secrets that are rotated |
 //! | `authority.rs`, `certificates.rs` | a CA, and the cluster's orders there |
 //! | `studio.rs`, `revisions.rs` | a project's versions, and its rollbacks, rival deployers and restores |
+//! | `ledger.rs`, `migrations.rs` | a project with named migrations, and its deployments, rollbacks and restores |
 //! | `cabinet.rs`, `attachments.rs` | a project's files, and their removal after restores, copies and drops |
 //! | `lobby.rs` | logins, and their ends |
 //! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
@@ -78,7 +79,9 @@ mod hosts;
 mod idlers;
 mod imports;
 mod late_mount;
+mod ledger;
 mod lobby;
+mod migrations;
 mod money;
 mod operations;
 mod operator;
@@ -128,6 +131,7 @@ use self::{
     hosts::Hosts,
     idlers::Idlers,
     lobby::{Lobby, PROVIDER_ADDRESS},
+    migrations::Migrations,
     money::Money,
     operations::Operations,
     operator::Operator,
@@ -291,8 +295,11 @@ impl World {
         if plan.operations().contains(&Operation::Rollout) {
             Rollouts::compile(&self.operator).await?;
         }
-        if plan.operations().into_iter().any(|one| one.deploys() && !one.has_users()) {
+        if plan.operations().into_iter().any(|one| one.deploys() && !one.has_users() && !one.has_ledger()) {
             Desk::compile(&self.operator).await?;
+        }
+        if plan.operations().into_iter().any(Operation::has_ledger) {
+            ledger::compile(&self.operator).await?;
         }
         if plan.operations().into_iter().any(Operation::has_users) {
             fs::write("orders.wasm", telegraft_fixtures::ORDERS)?;
@@ -342,6 +349,7 @@ impl World {
         let healing = || Healing::prepare(episode, operator, &self.idlers);
         let vault = |replicas| Vault::prepare(episode, operator, replicas);
         let revisions = || Revisions::prepare(episode, operator, &self.studio);
+        let migrations = || Migrations::prepare(episode, operator);
         let attachments = || Attachments::prepare(episode, operator);
         match operation {
             Operation::Endure => self.idlers.endure(episode, operator).await?,
@@ -382,6 +390,10 @@ impl World {
             Operation::RaceDeploys => revisions().await?.race().await?,
             Operation::LeaveDeploy => revisions().await?.leave().await?,
             Operation::RestoreProject => revisions().await?.restore().await?,
+            Operation::DeployMigration => migrations().await?.deploy().await?,
+            Operation::UndoMigration => migrations().await?.undo().await?,
+            Operation::RestoreUnmigrated => migrations().await?.restore().await?,
+            Operation::RefuseDataLoss => migrations().await?.refuse_loss().await?,
             Operation::Attach => attachments().await?.attach().await?,
             Operation::RestoreFiles => attachments().await?.restore().await?,
             Operation::CopyFiles => attachments().await?.copy(outside).await?,

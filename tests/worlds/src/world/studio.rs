@@ -84,12 +84,17 @@ impl Kept {
     }
 }
 
-/// The revisions, the newest first, as a majority confirms them. There is at least one.
-pub async fn revisions(host: u8) -> Result<Vec<Kept>> {
-    let mut request = as_admin(ListRevisions { project: "studio".to_owned(), ..ListRevisions::default() })?;
+/// A project's revisions, the newest first, as a majority confirms them.
+pub async fn stored_revisions(host: u8, project: &str) -> Result<Vec<Revision>> {
+    let mut request = as_admin(ListRevisions { project: project.to_owned(), ..ListRevisions::default() })?;
     request.metadata_mut().insert("telegraft-consistency", "linearizable".parse()?);
     let mut projects = ProjectsClient::new(channel(host).await?);
-    let listed = timeout(ANSWER_TIME_MAX, projects.revisions(request)).await??.into_inner().revisions;
+    Ok(timeout(ANSWER_TIME_MAX, projects.revisions(request)).await??.into_inner().revisions)
+}
+
+/// Those of the studio. There is at least one.
+pub async fn revisions(host: u8) -> Result<Vec<Kept>> {
+    let listed = stored_revisions(host, "studio").await?;
     ensure!(!listed.is_empty(), "there are no revisions");
     listed.into_iter().map(Kept::of).collect()
 }
