@@ -76,7 +76,7 @@ async function make({ derived = false, isStrict = false, ...described }: Describ
     }
     checkReplies(project, described.service, isStrict);
   };
-  const [built, types] = await Promise.allSettled([component(main), checkSources()]);
+  const [built, types] = await Promise.allSettled([component(main, isStrict), checkSources()]);
   const failures = [built.status === "rejected" ? built : sql, types].flatMap((step) => (step.status === "rejected" ? [step.reason] : []));
   if (built.status === "fulfilled" && failures.length === 0) {
     writeFileSync(out, built.value);

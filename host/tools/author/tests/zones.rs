@@ -167,12 +167,16 @@ fn check_zones_for_a_package(project: &NewProject) -> Result<()> {
     Ok(())
 }
 
-/// A project of an earlier release lacks the package with the zones, and may use luxon in UTC.
+/// A project of an earlier release lacks the package with the zones, and may use luxon in UTC. Only a strict one must
+/// install the package.
 fn check_project_without_zones(project: &NewProject) -> Result<()> {
     edit(project, "package.json", r#""moment-timezone": "^0.6.6","#, r#""luxon": "3.7.2", "@types/luxon": "3.7.6","#)?;
     for file in ["conversions.ts", "outcomes.ts"] {
         fs::remove_file(project.folder.join(file))?;
     }
+    let error = chain(&*component(project).err().context("the strict build has succeeded")?);
+    ensure!(error.contains("npm install --save-dev moment-timezone"), "{error}");
+    edit(project, "telegraft.toml", r#"checks = "strict""#, "")?;
     let mut said = String::new();
     let module = fs::read(build(&project.folder, &mut |line| said.push_str(line))?.file)?;
     ensure!(said.contains("npm install --save-dev moment-timezone"), "{said}");
