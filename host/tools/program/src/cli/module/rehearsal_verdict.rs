@@ -34,7 +34,7 @@ fn subject_of(difference: &EffectDifference) -> String {
 
 /// The number of writes whose rows were not compared.
 pub fn uncompared_writes(report: &RehearsalReport) -> u64 {
-    report.effects.as_ref().map_or(0, |effects| effects.oversized_entries)
+    report.effects.as_ref().map_or(report.commands, |effects| effects.oversized_entries)
 }
 
 fn effect_differences(report: &RehearsalReport) -> &[EffectDifference] {
@@ -46,8 +46,6 @@ fn effect_differences(report: &RehearsalReport) -> &[EffectDifference] {
 pub struct Expectations {
     /// Whether other effects than replies must be equal too. Earlier releases compared only replies.
     pub is_strict: bool,
-    /// Whether a host that compares only replies makes it fail.
-    pub requires_effects: bool,
     /// The values of `--accept`.
     pub accepted: Vec<String>,
 }
@@ -63,8 +61,9 @@ impl Expectations {
 
     /// What was not compared although it should have been, with the way out.
     fn describe_gap(&self, report: &RehearsalReport) -> Option<String> {
-        if report.effects.is_none() && self.requires_effects {
-            return Some("this host compares only replies: upgrade it to compare rows and other effects".to_owned());
+        if report.effects.is_none() {
+            let gap = "this host compares only replies: upgrade it to compare rows and other effects";
+            return self.is_strict.then(|| gap.to_owned());
         }
         let count = uncompared_writes(report);
         (count > 0 && !self.accepts(LARGE_WRITES)).then(|| {
@@ -157,10 +156,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_compares_only_replies_fails_a_rehearsal_that_asks_for_more() {
+    fn a_host_that_compares_only_replies_fails_a_strict_rehearsal() {
         let report = RehearsalReport { activation: Some(DryRunReport::default()), commands: 1, ..Default::default() };
-        let of_project = Expectations { is_strict: true, ..Expectations::default() };
-        assert!(of_project.are_met(&report));
-        assert!(!Expectations { requires_effects: true, ..of_project }.are_met(&report));
+        assert!(Expectations::default().are_met(&report));
+        assert!(!Expectations { is_strict: true, ..Expectations::default() }.are_met(&report));
+        assert_eq!(uncompared_writes(&report), 1);
     }
 }

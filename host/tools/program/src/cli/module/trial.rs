@@ -101,9 +101,8 @@ pub async fn rehearse(
     args: &RehearseArgs,
     output: Output,
 ) -> Result<(), Failure> {
-    let requires_effects = args.strict || !args.accept.is_empty();
-    let is_strict = requires_effects || has_strict_checks(&args.file)?;
-    let expectations = Expectations { is_strict, requires_effects, accepted: args.accept.clone() };
+    let is_strict = args.strict || !args.accept.is_empty() || has_strict_checks(&args.file)?;
+    let expectations = Expectations { is_strict, accepted: args.accept.clone() };
     let machine = connection.machine.clone();
     let reuse = args.reuse;
     let last = args.last;
