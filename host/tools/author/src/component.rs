@@ -91,10 +91,11 @@ pub fn check(file: &Path) -> Result<BuiltComponent, BuildError> {
     let machine = interface("machine", version);
     let downgrade = interface("downgrade", version);
     let importable = IMPORTABLE_INTERFACES.map(|name| interface(name, version));
-    if let Some(foreign) = imports.iter().find(|name| !importable.contains(name)) {
+    // Which interfaces of WASI 0.2 there are is left to the host's check.
+    let is_wasi = |name: &str| name.starts_with("wasi:") && name.contains("@0.2.");
+    if let Some(foreign) = imports.iter().find(|name| !importable.contains(name) && !is_wasi(name)) {
         return Err(invalid(format!(
-            "it imports {foreign}, which hosts do not provide: clocks, files, sockets and random sources would differ \
-             between hosts. Take time and ids from the context, and data from the store"
+            "it imports {foreign}, which hosts do not provide: a module may import only the contract and WASI 0.2"
         )));
     }
     // Only interfaces have a colon in the name. componentize-py also exports an instance of its own, without a colon.
