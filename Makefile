@@ -125,8 +125,8 @@ recipes-check: setup-manual setup-postgres programs ## The same for the recipes 
 	  $(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(FOLLOW) docs/recipes/[a-z]*.md
 
 .PHONY: examples-check
-examples-check: setup-manual programs ## The same for the examples that task pages mark with `test: begin`
-	$(FOLLOW) $$(grep -rl --include='*.md' '<!-- test: begin' docs | sort)
+examples-check: setup-manual setup-toolchains programs ## The same for the examples that task pages mark with `test: begin`
+	TOOLCHAINS=$(CACHE)/tools/toolchains $(FOLLOW) $$(grep -rl --include='*.md' '<!-- test: begin' docs | sort)
 
 .PHONY: files-check
 files-check: setup-seaweed ## Upload, download and remove files in SeaweedFS, also with faults [WEED=FILE]

@@ -52,6 +52,22 @@ add_machines() {
   for name in "$@"; do telegraft machine create "$name" --module kv.wasm; done
 }
 
+# Copies the contract and the counters from the repository, and uses the Go of `make setup-toolchains`.
+copy_counters() {
+  : "${TOOLCHAINS:?run this page with make examples-check}"
+  PATH=$TOOLCHAINS/go/bin:$PATH
+  mkdir examples
+  cp -r "$STAND_INS/../../wit" .
+  cp -r "$STAND_INS/../../examples/counter" examples
+}
+
+# Gives the Go module in this folder its dependencies from `make setup-toolchains`, so that it downloads nothing.
+use_local_go_modules() {
+  export GOPROXY=off
+  go mod edit -replace "go.bytecodealliance.org/pkg=$TOOLCHAINS/go-pkg" \
+    -replace "google.golang.org/protobuf=$TOOLCHAINS/go-protobuf"
+}
+
 # Writes app.db, the SQLite file of a shop with one user and no orders.
 write_shop_database() {
   sqlite3 app.db "
