@@ -14,7 +14,8 @@ use super::{
     backups_in,
     checks::{OFTEN, flip_bit, largest_pack},
     scheduled::{
-        create_machine, expect, files, put_large, put_to, start_with_backups, until_backed_up, until_condition,
+        create_machine, expect, files, next_backup, put_large, put_to, start_with_backups, until_backed_up,
+        until_condition, verdicts_on_main,
     },
 };
 
@@ -30,7 +31,11 @@ async fn create_backed_up(cluster: &Cluster, folder: &Path, name: &str) -> Resul
     until_backed_up(&folder.join(name), put_large(cluster, name, 0).await?).await
 }
 
-/// Waits until `status` has a condition of the kind `backup_damaged` with this text. It must pass all the same.
+async fn until_records_exist(folder: &Path) -> Result<()> {
+    until("records", PATIENCE, async || files(folder, ".records").pop_first().map(drop).context("there are none")).await
+}
+
+/// Waits until `status` has a condition of the kind `backup_damaged` with this text.
 async fn until_damage_is_reported(cluster: &Cluster, text: &str) -> Result<()> {
     until("the report of the damage", PATIENCE, async || {
         let status = at(cluster.client(1)?, &["--json", "status"]).await?.json()?;
@@ -62,9 +67,9 @@ async fn damage_to_the_backups_of_a_dropped_machine_is_reported_until_they_are_g
     })
     .await?;
 
-    cluster.kill(1)?;
+    // It is a warning, because nobody can write another backup of that machine.
+    until("a passing status", PATIENCE, async || run(&cluster, &["status"]).await).await?;
     backups_in(&gone)?.iter().try_for_each(fs::remove_file)?;
-    cluster.start_host(1).await?;
     until_condition(&cluster, "backup_damaged", false).await?;
     cluster.passed()
 }
@@ -100,7 +105,7 @@ async fn a_lost_pack_of_a_dropped_machine_takes_its_backups_out_of_the_list() ->
     until_damage_is_reported(&cluster, "of the former machine gone").await?;
     until("a list without the backup", PATIENCE, async || {
         let listed = telegraft(&["--json", "backup", "list", &gone.to_string_lossy()]).await?.json()?;
-        ensure!(!listed["ranges"].to_string().contains(&backup), "{listed}");
+        ensure!(listed["ranges"].is_array() && !listed["ranges"].to_string().contains(&backup), "{listed}");
         Ok(())
     })
     .await?;
@@ -113,6 +118,8 @@ async fn damaged_records_get_a_successor_and_are_reported_until_they_are_gone() 
     let place = &*folder.path().to_string_lossy();
     // Without a check, the host would look at its records again only after a day.
     let cluster = start_with_backups(1, place, "check_interval = \"1s\"").await?;
+    until_backed_up(&folder.path().join("main"), 0).await?;
+    until_records_exist(folder.path()).await?;
     create_machine(&cluster, "last").await?;
     until("records with the machine", PATIENCE, async || {
         let listed = telegraft(&["--json", "backup", "list", place]).await?.json()?;
@@ -121,7 +128,9 @@ async fn damaged_records_get_a_successor_and_are_reported_until_they_are_gone() 
         Ok(())
     })
     .await?;
-    let newest = files(folder.path(), ".records").into_keys().next_back().context("there are no records")?;
+    let mut records = files(folder.path(), ".records").into_keys();
+    let newest = records.next_back().context("there are no records")?;
+    let spare = records.next_back().context("there are no earlier records")?;
     let name = newest.file_name().context("no name")?.to_string_lossy();
     flip_bit(&newest)?;
     until_damage_is_reported(&cluster, &name).await?;
@@ -129,8 +138,36 @@ async fn damaged_records_get_a_successor_and_are_reported_until_they_are_gone() 
     until("the stored verdict", PATIENCE, async || expect(&["backup", "list", place], 0, &line).await).await?;
     expect(&["backup", "verify", place], 2, &line).await?;
 
+    ensure!(spare.exists(), "the damaged file has taken the place of the sound one");
+
     fs::remove_file(&newest)?;
     until_condition(&cluster, "backup_damaged", false).await?;
+
+    files(folder.path(), ".records").keys().try_for_each(fs::remove_file)?;
+    until_records_exist(folder.path()).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_no_moment_whose_backups_were_removed_also_after_a_restart() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let keys = "interval = \"1s\"\nkept = 1\ncheck_interval = \"1h\"\nlog_interval = \"0s\"";
+    let mut cluster = start_with_backups(1, folder.path(), keys).await?;
+    let main = folder.path().join("main");
+    until("the first check", PATIENCE, async || verdicts_on_main(folder.path()).pop().context("there is none")).await?;
+    for _ in 0..2 {
+        until("a status without a moment", PATIENCE, async || {
+            next_backup(&cluster, &main).await?;
+            let status = at(cluster.client(1)?, &["--json", "status"]).await?.json()?;
+            let listed = telegraft(&["--json", "backup", "list", &main.to_string_lossy()]).await?.json()?;
+            ensure!(status["backups"]["unchecked_machines"] == 1, "{status}");
+            ensure!(listed["checks"][0].is_object() && listed["checks"][0]["restorable"].is_null(), "{listed}");
+            Ok(())
+        })
+        .await?;
+        cluster.kill(1)?;
+        cluster.start_host(1).await?;
+    }
     cluster.passed()
 }
 

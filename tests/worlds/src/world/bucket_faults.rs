@@ -187,20 +187,18 @@ async fn damage_cluster_file(episode: &Episode<'_>, diary: Diary<'_>) -> Result<
         keys.filter(|key| matches!(key.rsplit('.').next(), Some("tar" | "records"))).max().context("no object")?;
     let file = key.rsplit('/').next().unwrap_or_default();
     stage.note(format_args!("{key} is cut off"));
-    backups.expect_damage(folder);
+    backups.expect_damage(&name);
     backups.expect_damage(file);
     let mut lost_end = Vec::new();
     objects.damage(&key, |content| lost_end = content.split_off(10));
     episode.during_fault(stage.pause(0..6_000)).await?;
 
-    let is_reported = async || {
+    let is_found = async || {
         let status = operator.attempt(stage.pick(&hosts.members()), "status").await?.document;
         let names_file = |one: &Value| one["message"].as_str().is_some_and(|message| message.contains(file));
-        anyhow::Ok(conditions(&status).any(|one| one["kind"] == "backup_damaged" && names_file(one)))
-    };
-    let is_found = async || {
+        let is_reported = conditions(&status).any(|one| one["kind"] == "backup_damaged" && names_file(one));
         // Records are removed when newer ones have taken their place.
-        ensure!(is_reported().await? || objects.sizes(&key).is_empty(), "no condition names {file}");
+        ensure!(is_reported || objects.sizes(&key).is_empty(), "no condition names {file}");
         Ok(())
     };
     // A host that takes the checks over must first find the files.
@@ -211,7 +209,8 @@ async fn damage_cluster_file(episode: &Episode<'_>, diary: Diary<'_>) -> Result<
 
     objects.damage(&key, |content| content.append(&mut lost_end));
     let has_ended = async || {
-        ensure!(!is_reported().await?, "a condition names {file}");
+        let status = operator.run("status").await?;
+        ensure!(!status["conditions"].to_string().contains(file), "a condition names {file}");
         Ok(())
     };
     stage.within(time_max, "a sound file of the cluster is reported as damaged", has_ended).await

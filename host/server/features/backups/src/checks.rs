@@ -153,6 +153,7 @@ impl Checks {
         place.location.create().await?;
         let mut findings =
             Checker::new(&place.location, &place.origin, modules, self.rules.pace(progress)).run().await?;
+        let earlier = self.backups.verdicts.verdict_on(record, self.backups.branch());
         let verdict = &mut findings.verdict;
         verdict.machine.clone_from(&record.name);
         verdict.checked_us = checked_us;
@@ -169,6 +170,13 @@ impl Checks {
             && newest_change.is_some_and(|index| index <= state.index)
         {
             state.until_us = state.until_us.max(checked_us);
+        }
+        // A machine may seem changed after a restart, but what an earlier check has shown of these entries still holds.
+        if let Some(state) = &mut verdict.restorable
+            && let Some(earlier) = earlier.and_then(|earlier| earlier.restorable)
+            && earlier.index <= state.index
+        {
+            state.until_us = state.until_us.max(earlier.until_us);
         }
         Ok(findings)
     }

@@ -6,10 +6,10 @@
 use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
-use telegraft_directory::{DIRECTORY_GROUP, ModuleFiles, State};
+use telegraft_directory::{DIRECTORY_GROUP, ModuleFiles, State, machine_name_mistake};
 use telegraft_object_store::{
     FailureKind, Location,
-    names::{RECORDS_FOLDER, StoredBackup, is_machine_folder, machine_location, machine_of_location},
+    names::{RECORDS_FOLDER, StoredBackup, machine_location, machine_of_location},
     verdict::Verdict,
 };
 use telegraft_restore::{
@@ -22,7 +22,7 @@ use telegraft_server_member::host::state::HostState;
 
 use crate::{
     check_rules::CheckRules,
-    cluster_verdicts::{FileSet, LastCheck, MachineName, Task},
+    cluster_verdicts::{FileSet, Generation, LastCheck, MachineName, Task},
     place::{MachineLocation, own_group_of},
     recorder::RecordsWriter,
     removal::later,
@@ -43,8 +43,8 @@ pub(crate) struct ClusterChecks {
 
 /// What one step works with.
 struct Step<'a> {
-    branch: u64,
-    /// The location of all machines in that branch.
+    generation: Generation,
+    /// The location of all machines.
     root: Location,
     progress: &'a Progress,
 }
@@ -52,8 +52,8 @@ struct Step<'a> {
 /// The result of reading a [`FileSet`] once, and of trying to repair it.
 struct Reading {
     verdict: Verdict,
-    /// Whether the repair has written any file.
-    repair: anyhow::Result<bool>,
+    /// Whether the repair has written any file, or why it has failed. The verdict counts in either case.
+    has_mended: anyhow::Result<bool>,
 }
 
 impl Controller for ClusterChecks {
@@ -77,9 +77,9 @@ impl Controller for ClusterChecks {
     }
 
     async fn reconcile(&self, task: &Task, progress: &Progress) -> anyhow::Result<Next> {
-        let branch = self.backups.branch();
-        let Some(root) = self.backups.location_of_branch(branch) else { return Ok(Next::AtNextScan) };
-        let step = Step { branch, root, progress };
+        let generation = self.backups.cluster_verdicts.generation();
+        let Some(root) = self.backups.location() else { return Ok(Next::AtNextScan) };
+        let step = Step { generation, root, progress };
         let outcome = match task {
             Task::Search => self.search(&step).await.context("the backups of former machines could not be listed"),
             Task::Check(files) => self.check_if_due(&step, files).await.with_context(|| match files {
@@ -119,19 +119,21 @@ impl ClusterChecks {
         let pace = self.rules.pace(step.progress);
         let mut first_error = None;
         for folder in step.root.list_children().await? {
-            if !is_machine_folder(&folder) || folder == "lost+found" {
+            // Other folders, such as the trash of a file server, may be unreadable.
+            let is_of_machine = machine_name_mistake(&machine_of_location(&folder)).is_none() && folder != "lost+found";
+            if !is_of_machine || verdicts.has_searched(&folder) {
                 continue;
             }
             // A failing folder must not hide the others.
             match self.former_machines_in(&step.root, &folder, &state).await {
-                Ok(machines) => verdicts.add_former_machines(step.branch, machines),
+                Ok(machines) => verdicts.add_folder(step.generation, folder, machines),
                 Err(error) if FailureKind::of(&error) == FailureKind::Missing => {}
                 Err(error) => first_error = first_error.or(Some(error)),
             }
             tokio::time::sleep(pace(REQUEST_BYTES)).await;
         }
         first_error.map_or(Ok(()), Err)?;
-        verdicts.plan_search(step.branch, later(started_at, self.rules.interval));
+        verdicts.plan_search(step.generation, later(started_at, self.rules.interval));
         Ok(())
     }
 
@@ -154,34 +156,44 @@ impl ClusterChecks {
     /// Checks and repairs the files, unless the location has a recent verdict that this host has not read.
     async fn check_if_due(&self, step: &Step<'_>, files: &FileSet) -> anyhow::Result<()> {
         let verdicts = &self.backups.cluster_verdicts;
-        let origin = self.origin_of(files);
         let earlier = match verdicts.last_check(files) {
-            Some(last) => last.verdict,
-            None => {
-                let stored = Verdict::read(&step.root, &origin, folder_name_of(files)).await?.map(Arc::new);
-                if let Some(due_at) = stored.as_ref().map(|stored| self.rules.due_after(stored)) {
-                    verdicts.set_last_check(step.branch, files, LastCheck { due_at, verdict: stored.clone() });
-                    if due_at > SystemTime::now() {
-                        return Ok(());
-                    }
-                }
-                stored
-            }
+            Some(last) => last,
+            None => self.load_last_check(step, files).await?,
         };
+        if earlier.due_at > SystemTime::now() {
+            return Ok(());
+        }
         let Some(mut reading) = self.read_and_repair(step, files).await? else {
             return self.forget(step, files).await;
         };
-        log_new_damage(earlier.as_deref(), &reading.verdict);
-        if matches!(reading.repair, Ok(true)) {
+        log_new_damage(earlier.verdict.as_deref(), &reading.verdict);
+        if matches!(reading.has_mended, Ok(true)) {
             reading = self.read_and_repair(step, files).await?.unwrap_or(reading);
         }
         let verdict = Arc::new(reading.verdict);
-        let stored = store_verdict(&step.root, &self.host, &origin, &verdict).await;
-        let outcome = stored.and(reading.repair).map(drop);
-        // Damage is reported also if the step fails, which then stays due.
-        let due_at = if outcome.is_ok() { self.rules.due_after(&verdict) } else { SystemTime::UNIX_EPOCH };
-        verdicts.set_last_check(step.branch, files, LastCheck { due_at, verdict: Some(verdict) });
-        outcome
+        // The damage is reported also if the rest of this step fails. The check then stays due.
+        let mut check = LastCheck { due_at: earlier.due_at, verdict: Some(verdict.clone()) };
+        verdicts.set_last_check(step.generation, files, check.clone());
+        store_verdict(&step.root, &self.host, &self.origin_of(files), &verdict).await?;
+        reading.has_mended?;
+        check.due_at = self.rules.due_after(&verdict);
+        verdicts.set_last_check(step.generation, files, check);
+        Ok(())
+    }
+
+    /// Reads the verdict that the location has, which may be that of another host.
+    async fn load_last_check(&self, step: &Step<'_>, files: &FileSet) -> anyhow::Result<LastCheck> {
+        tokio::time::sleep(self.rules.pace(step.progress)(REQUEST_BYTES)).await;
+        let verdict = Verdict::read(&step.root, &self.origin_of(files), folder_name_of(files)).await?;
+        let due_at = match &verdict {
+            // The newest records may have a successor by now.
+            Some(verdict) if *files == FileSet::Records && verdict.is_newest_damaged => SystemTime::now(),
+            Some(verdict) => self.rules.due_after(verdict),
+            None => SystemTime::now(),
+        };
+        let check = LastCheck { due_at, verdict: verdict.map(Arc::new) };
+        self.backups.cluster_verdicts.set_last_check(step.generation, files, check.clone());
+        Ok(check)
     }
 
     /// Ends the check of files of which the location has none.
@@ -193,9 +205,9 @@ impl ClusterChecks {
         match files {
             FileSet::Records => {
                 let due_at = later(SystemTime::now(), self.rules.interval);
-                verdicts.set_last_check(step.branch, files, LastCheck { due_at, verdict: None });
+                verdicts.set_last_check(step.generation, files, LastCheck { due_at, verdict: None });
             }
-            FileSet::FormerMachine(_) => verdicts.remove(step.branch, files),
+            FileSet::FormerMachine(_) => verdicts.remove(step.generation, files),
         }
         Ok(())
     }
@@ -217,16 +229,19 @@ impl ClusterChecks {
     async fn read_records(&self, step: &Step<'_>) -> anyhow::Result<Option<Reading>> {
         let mut modules = self.rules.known_modules();
         let pace = self.rules.pace(step.progress);
-        let Some(verdict) = check_records(&step.root, &self.host.cluster_prefix(), &mut modules, pace).await? else {
-            return Ok(None);
-        };
+        let verdict = check_records(&step.root, &self.host.cluster_prefix(), &mut modules, pace).await?;
         self.rules.remember_modules(&modules);
-        let mut repair = mend_modules(&self.backups, &self.host, &step.root, &modules, &self.module_files).await;
-        if verdict.is_newest_damaged {
-            let written = self.records_writer.write_now(&self.backups, step.progress).await;
-            repair = written.and(repair).map(|_| true);
+        let repair = async {
+            // Also without damage, because the loss of the newest file leaves no trace.
+            let has_written = self.records_writer.write_now(&self.backups, step.progress).await?;
+            anyhow::Ok(
+                mend_modules(&self.backups, &self.host, &step.root, &modules, &self.module_files).await? || has_written,
+            )
+        };
+        match (verdict, repair.await) {
+            (None, Ok(false)) => Ok(None),
+            (verdict, has_mended) => Ok(Some(Reading { verdict: verdict.unwrap_or_default(), has_mended })),
         }
-        Ok(Some(Reading { verdict, repair }))
     }
 
     async fn read_former_machine(&self, step: &Step<'_>, machine: &MachineName) -> anyhow::Result<Option<Reading>> {
@@ -240,8 +255,8 @@ impl ClusterChecks {
         let findings = Checker::new(&place.location, &place.origin, &mut modules, pace.clone()).run().await?;
         self.rules.remember_modules(&modules);
         let repair = Repair { backups: &self.backups, host: &self.host, place: &place, pace };
-        let repair = repair.run(&findings, &modules, &self.module_files).await;
-        Ok(Some(Reading { verdict: findings.verdict, repair }))
+        let has_mended = repair.run(&findings, &modules, &self.module_files).await;
+        Ok(Some(Reading { verdict: findings.verdict, has_mended }))
     }
 
     /// The origin under which the verdict on the files is stored.

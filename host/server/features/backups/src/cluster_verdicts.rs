@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, Instant, SystemTime},
 };
 
 use parking_lot::Mutex;
@@ -53,27 +53,45 @@ pub(crate) struct ClusterVerdicts {
     pub trigger: Trigger,
 }
 
+/// Changes whenever all knowledge is dropped, so that a step which began before that leaves no trace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Generation(u64);
+
 /// What is known of one branch of the location.
 #[derive(Default)]
 struct Knowledge {
+    generation: Generation,
     branch: u64,
+    /// Since when this host has looked after these files.
+    owned_since: Option<Instant>,
     /// The cluster's machines at the last scan.
     present: BTreeSet<MachineName>,
     /// `None` if the search is due at once.
     search_due_at: Option<SystemTime>,
+    /// The folders that an unfinished search need not list again.
+    searched_folders: BTreeSet<String>,
     /// `None` until the verdict in the location has been looked for.
     checks: BTreeMap<FileSet, Option<LastCheck>>,
+}
+
+impl Knowledge {
+    fn clear(&mut self) {
+        *self = Self { generation: Generation(self.generation.0 + 1), ..Self::default() };
+    }
 }
 
 impl ClusterVerdicts {
     /// Sets the cluster's machines, and the branch to which it writes. Returns the tasks that are due.
     ///
-    /// A machine that is no longer among them keeps its turn, because it does not have to wait for the next search.
+    /// A machine that has gone since the last call becomes a former one at once. If it had to wait for the next search,
+    /// its files could go unread for two intervals.
     pub(crate) fn set_machines(&self, present: BTreeSet<MachineName>, branch: u64) -> Vec<Task> {
         let mut known = self.knowledge.lock();
         if known.branch != branch {
-            *known = Knowledge { branch, ..Knowledge::default() };
+            known.clear();
+            known.branch = branch;
         }
+        known.owned_since.get_or_insert_with(Instant::now);
         let ended: Vec<MachineName> = known.present.difference(&present).cloned().collect();
         for files in ended.into_iter().map(FileSet::FormerMachine).chain([FileSet::Records]) {
             known.checks.entry(files).or_default();
@@ -90,15 +108,23 @@ impl ClusterVerdicts {
 
     /// Forgets everything. The verdicts in the location stand in for it later.
     pub(crate) fn clear(&self) {
-        *self.knowledge.lock() = Knowledge::default();
+        self.knowledge.lock().clear();
     }
 
-    /// Adds machines that a search has found in a branch.
-    pub(crate) fn add_former_machines(&self, branch: u64, machines: Vec<MachineName>) {
-        if machines.is_empty() {
-            return;
-        }
-        self.update(branch, |known| {
+    /// The generation in which a step begins.
+    pub(crate) fn generation(&self) -> Generation {
+        self.knowledge.lock().generation
+    }
+
+    /// Whether the unfinished search has listed this folder.
+    pub(crate) fn has_searched(&self, folder: &str) -> bool {
+        self.knowledge.lock().searched_folders.contains(folder)
+    }
+
+    /// Adds the former machines that a search has found in a folder.
+    pub(crate) fn add_folder(&self, generation: Generation, folder: String, machines: Vec<MachineName>) {
+        self.update(generation, |known| {
+            known.searched_folders.insert(folder);
             for machine in machines {
                 known.checks.entry(FileSet::FormerMachine(machine)).or_default();
             }
@@ -106,8 +132,11 @@ impl ClusterVerdicts {
     }
 
     /// Ends a search. What it has found is checked next.
-    pub(crate) fn plan_search(&self, branch: u64, due_at: SystemTime) {
-        self.update(branch, |known| known.search_due_at = Some(due_at));
+    pub(crate) fn plan_search(&self, generation: Generation, due_at: SystemTime) {
+        self.update(generation, |known| {
+            known.search_due_at = Some(due_at);
+            known.searched_folders.clear();
+        });
         self.trigger.wake();
     }
 
@@ -116,32 +145,39 @@ impl ClusterVerdicts {
         self.knowledge.lock().checks.get(files).cloned().flatten()
     }
 
-    /// Records a check in a branch.
-    pub(crate) fn set_last_check(&self, branch: u64, files: &FileSet, check: LastCheck) {
-        self.update(branch, |known| {
+    /// Records a check.
+    pub(crate) fn set_last_check(&self, generation: Generation, files: &FileSet, check: LastCheck) {
+        self.update(generation, |known| {
             if let Some(last) = known.checks.get_mut(files) {
                 *last = Some(check);
             }
         });
     }
 
-    /// Forgets a former machine of which a branch has no backups.
-    pub(crate) fn remove(&self, branch: u64, files: &FileSet) {
-        self.update(branch, |known| drop(known.checks.remove(files)));
+    /// Forgets a former machine that has no backups.
+    pub(crate) fn remove(&self, generation: Generation, files: &FileSet) {
+        self.update(generation, |known| drop(known.checks.remove(files)));
     }
 
-    /// Calls `visit` for each verdict. It must not block.
-    pub(crate) fn for_each(&self, mut visit: impl FnMut(&FileSet, &Verdict)) {
-        for (files, last) in &self.knowledge.lock().checks {
-            if let Some(verdict) = last.as_ref().and_then(|last| last.verdict.as_ref()) {
-                visit(files, verdict);
-            }
-        }
+    /// The verdicts that have found damaged or cold files.
+    pub(crate) fn flawed(&self) -> Vec<(FileSet, Arc<Verdict>)> {
+        let known = self.knowledge.lock();
+        let verdicts = known.checks.iter().filter_map(|(files, last)| Some((files, last.as_ref()?.verdict.as_ref()?)));
+        let flawed = verdicts.filter(|(_, verdict)| !verdict.damaged.is_empty() || !verdict.cold.is_empty());
+        flawed.map(|(files, verdict)| (files.clone(), verdict.clone())).collect()
     }
 
-    fn update(&self, branch: u64, change: impl FnOnce(&mut Knowledge)) {
+    /// Whether a check has been due for longer than `limit`, although this host has had that time for it.
+    pub(crate) fn has_overdue_check(&self, limit: Duration) -> bool {
+        let known = self.knowledge.lock();
+        let is_overdue = |last: &LastCheck| last.due_at.elapsed().is_ok_and(|delay| delay > limit);
+        known.owned_since.is_some_and(|since| since.elapsed() > limit)
+            && known.checks.values().flatten().any(is_overdue)
+    }
+
+    fn update(&self, generation: Generation, change: impl FnOnce(&mut Knowledge)) {
         let mut known = self.knowledge.lock();
-        if known.branch == branch {
+        if known.generation == generation {
             change(&mut known);
         }
     }
@@ -149,8 +185,6 @@ impl ClusterVerdicts {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn named(name: &str) -> MachineName {
@@ -163,19 +197,35 @@ mod tests {
         let due_with = |name| verdicts.set_machines([named(name)].into(), 0);
         assert_eq!(due_with("a"), [Task::Search, Task::Check(FileSet::Records)]);
         let tomorrow = SystemTime::now() + Duration::from_hours(24);
-        verdicts.plan_search(0, tomorrow);
-        verdicts.set_last_check(0, &FileSet::Records, LastCheck { due_at: tomorrow, verdict: None });
+        verdicts.plan_search(verdicts.generation(), tomorrow);
+        verdicts.set_last_check(
+            verdicts.generation(),
+            &FileSet::Records,
+            LastCheck { due_at: tomorrow, verdict: None },
+        );
         assert_eq!(due_with("a"), []);
         assert_eq!(due_with("b"), [Task::Check(FileSet::FormerMachine(named("a")))]);
         assert_eq!(due_with("a"), [Task::Check(FileSet::FormerMachine(named("b")))]);
     }
 
     #[test]
-    fn a_step_in_a_branch_that_the_host_has_left_does_not_count() {
+    fn a_search_that_began_before_all_was_forgotten_does_not_count() {
         let verdicts = ClusterVerdicts::default();
-        verdicts.set_machines(BTreeSet::new(), 1);
-        verdicts.add_former_machines(0, vec![named("a")]);
-        verdicts.plan_search(0, SystemTime::now() + Duration::from_hours(24));
-        assert_eq!(verdicts.set_machines(BTreeSet::new(), 1), [Task::Search, Task::Check(FileSet::Records)]);
+        let generation = verdicts.generation();
+        verdicts.clear();
+        verdicts.add_folder(generation, "a".to_owned(), vec![named("a")]);
+        verdicts.plan_search(generation, SystemTime::now() + Duration::from_hours(24));
+        assert_eq!(verdicts.set_machines(BTreeSet::new(), 0), [Task::Search, Task::Check(FileSet::Records)]);
+    }
+
+    #[test]
+    fn a_check_is_overdue_only_after_this_host_has_had_the_time_for_it() {
+        let verdicts = ClusterVerdicts::default();
+        verdicts.set_machines(BTreeSet::new(), 0);
+        let check = LastCheck { due_at: SystemTime::now() - Duration::from_hours(24), verdict: None };
+        verdicts.set_last_check(verdicts.generation(), &FileSet::Records, check);
+        assert!(!verdicts.has_overdue_check(Duration::from_hours(1)));
+        std::thread::sleep(Duration::from_millis(1));
+        assert!(verdicts.has_overdue_check(Duration::ZERO));
     }
 }

@@ -103,7 +103,7 @@ impl Controller for Recorder {
         let written = self.writer.write_if_missing(&self.backups, state, essentials.as_deref(), progress).await;
         let written = written.inspect_err(|_| self.backups.owners.note_failure());
         *self.last_check.lock() = match written.context("the backup of the cluster's records could not be written")? {
-            Some(essentials) => {
+            Some(Look { essentials, .. }) => {
                 Some(LastCheck { essentials: Arc::new(essentials), checked_at: Instant::now(), index, compared })
             }
             None => known.map(|check| LastCheck { compared, ..check }),
@@ -160,6 +160,13 @@ fn essential_records(records: &ClusterRecords) -> ClusterRecords {
     }
 }
 
+/// The result of a look at the records in the location.
+struct Look {
+    /// The [`essential_records`] of the present ones.
+    essentials: ClusterRecords,
+    has_written: bool,
+}
+
 /// The handles that writing the records needs. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct RecordsWriter {
@@ -169,6 +176,8 @@ pub(crate) struct RecordsWriter {
     /// The records that this host has last read or written. Only they have the machines' earlier names, so they stand in
     /// for files that are damaged later.
     remembered: Arc<Mutex<Option<ClusterRecords>>>,
+    /// Held during a look, so that this controller and a check do not both write the same records.
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl RecordsWriter {
@@ -179,23 +188,26 @@ impl RecordsWriter {
             directory: machines.directory.clone(),
             modules: machines.modules.files.clone(),
             remembered: Arc::default(),
+            turn: Arc::default(),
         }
     }
 
-    /// Writes the records unless the newest file in the location has them.
-    pub(crate) async fn write_now(&self, backups: &Backups, progress: &Progress) -> anyhow::Result<()> {
-        self.write_if_missing(backups, self.host.directory.current(), None, progress).await.map(drop)
+    /// Writes the records unless the newest file in the location has them. Returns whether it has written them.
+    pub(crate) async fn write_now(&self, backups: &Backups, progress: &Progress) -> anyhow::Result<bool> {
+        let look = self.write_if_missing(backups, self.host.directory.current(), None, progress).await?;
+        Ok(look.is_some_and(|look| look.has_written))
     }
 
     /// Writes the records of a state, unless their [`essential_records`] is the `known` one, or the location has them or
-    /// newer ones. Returns that part of them if it has looked at the location, and otherwise `None`.
+    /// newer ones. Returns `None` if it has not looked at the location.
     async fn write_if_missing(
         &self,
         backups: &Backups,
         state: Arc<State>,
         known: Option<&ClusterRecords>,
         progress: &Progress,
-    ) -> anyhow::Result<Option<ClusterRecords>> {
+    ) -> anyhow::Result<Option<Look>> {
+        let _turn = self.turn.lock().await;
         let branch = backups.branch();
         let Some(location) = &backups.location_of_branch(branch) else { return Ok(None) };
         if !state.supports(ClusterFeature::RecordBackups) || self.directory.replica.group.status.has_forked() {
@@ -231,14 +243,14 @@ impl RecordsWriter {
                 let reason = format!("the file {} is beyond the end of the directory's log", file.name());
                 backups.branch_off(&host, branch, reason).await?;
             }
-            return Ok(Some(essentials));
+            return Ok(Some(Look { essentials, has_written: false }));
         }
         // Also if the records are there, because a module may have been lost since they were written.
         self.write_missing_modules(&place, &listed, &current, progress).await?;
         let remembered = self.remember(previous.as_ref().map(|(_, stored)| stored));
         // Commands read the newest file, so an unusable one needs a successor even if an older file has these records.
         if previous.as_ref().is_some_and(|(file, stored)| is_stored(stored) && files.last() == Some(file)) {
-            return Ok(Some(essentials));
+            return Ok(Some(Look { essentials, has_written: false }));
         }
         let time_us = host.clock.now_us();
         (current.tenures, current.known_since_us) = tenures::continue_tenures(remembered.as_ref(), &state, time_us);
@@ -258,10 +270,12 @@ impl RecordsWriter {
         };
         let file = RecordsFile { cluster, index: current.index, time_us, since_us };
         put_file(&place, &host, &file.name(), spawn_blocking(move || records::encode(&current)).await?).await?;
+        // Unusable files must not take the place of the spare one. They go with a later change.
+        files.retain(|earlier| previous.as_ref().is_some_and(|(readable, _)| earlier <= readable));
         files.push(file);
         // Files that a bucket still locks go with a later change.
         tolerate_refusal(prune(&place, &host, &listed, &files).await, &mut None)?;
-        Ok(Some(essentials))
+        Ok(Some(Look { essentials, has_written: true }))
     }
 
     /// Remembers `records`, unless newer ones are remembered. Returns the newest.

@@ -44,7 +44,16 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
             overdue.push(state.name.clone());
         }
     });
-    add_damage_of_cluster_files(backups, problems);
+    add_flaws_of_cluster_files(backups, problems);
+    let limit = overdue_limit(settings);
+    if backups.cluster_verdicts.has_overdue_check(limit) {
+        let message = format!(
+            "the check of the cluster's records, or of a former machine's backups, is overdue by more than {}: \
+             backups.check_rate_max is too low for backups.check_interval, or backups.folder is too slow",
+            format_roughly(limit),
+        );
+        problems.add(Condition::new(&BACKUP_UNCHECKED, Subject::Cluster, message));
+    }
     if let Some(machine) = overdue.first() {
         let message = format!(
             "the check of the backups of {} of this host's machines is overdue by more than {}, among them {machine}: \
@@ -80,23 +89,36 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
 }
 
 /// Adds the conditions of the records, and of former machines. Those share one, because their names may be in use again.
-fn add_damage_of_cluster_files(backups: &Backups, problems: &mut Problems) {
-    let mut first_damage = None;
-    let mut damaged_count = 0_u64;
-    backups.cluster_verdicts.for_each(|files, verdict| match files {
-        FileSet::Records => problems.conditions.extend(damage_of_records(verdict)),
-        FileSet::FormerMachine(_) if verdict.damaged.is_empty() => {}
-        FileSet::FormerMachine(_) => {
-            damaged_count += 1;
-            first_damage = first_damage.take().or_else(|| describe_damage(verdict, "former machine"));
+fn add_flaws_of_cluster_files(backups: &Backups, problems: &mut Problems) {
+    let mut damaged = Vec::new();
+    let mut cold = Vec::new();
+    for (files, verdict) in backups.cluster_verdicts.flawed() {
+        if files == FileSet::Records {
+            problems.conditions.extend(damage_of_records(&verdict));
+            continue;
         }
-    });
-    if let Some(damage) = first_damage {
-        let others = match damaged_count - 1 {
-            0 => String::new(),
-            count => format!(". {count} more dropped, replaced or renamed machines have damaged backups"),
-        };
-        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Cluster, format!("{damage}{others}")));
+        if !verdict.damaged.is_empty() {
+            damaged.push(verdict.clone());
+        }
+        if !verdict.cold.is_empty() {
+            cold.push(verdict);
+        }
+    }
+    if let Some(mut message) = damaged.first().and_then(|verdict| describe_damage(verdict, "former machine")) {
+        if damaged.len() > 1 {
+            let count = damaged.len();
+            message = format!("{message}. `telegraft backup verify` lists all {count} former machines with damage");
+        }
+        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Cluster, message));
+    }
+    if let Some(verdict) = cold.first() {
+        let message = format!(
+            "the backups of {} of the former machines need objects in a cold storage class, among them those of {}. \
+             They cannot be checked or restored until those are retrieved",
+            cold.len(),
+            verdict.machine,
+        );
+        problems.add(Condition::new(&BACKUP_COLD, Subject::Cluster, message));
     }
 }
 
@@ -105,9 +127,10 @@ fn damage_of_records(verdict: &Verdict) -> Option<Condition> {
     let (file, why) = verdict.damaged.last_key_value()?;
     let others = match verdict.damaged.len() - 1 {
         0 => String::new(),
-        count => format!(", and neither can {count} more"),
+        count => format!(", and so are {count} more"),
     };
-    let message = format!("the file {RECORDS_FOLDER}/{file} with the cluster's records cannot be used ({why}){others}");
+    let message =
+        format!("the file {RECORDS_FOLDER}/{file} with the cluster's records is damaged or incomplete ({why}){others}");
     let kind = if verdict.is_newest_damaged { &BACKUP_UNRESTORABLE } else { &BACKUP_DAMAGED };
     Some(Condition::new(kind, Subject::Cluster, message))
 }
@@ -125,13 +148,13 @@ fn describe_damage(verdict: &Verdict, noun: &str) -> Option<String> {
     let machine = &verdict.machine;
     let others = match verdict.damaged.len() - 1 {
         0 => String::new(),
-        count => format!(", and so are {count} more of its backups and segments"),
+        count => format!(", and neither can {count} more of its backups and segments"),
     };
     let reach = match verdict.restorable {
         None => "No backup of it can be restored".to_owned(),
         Some(state) => format!("It can be restored up to index {} ({})", state.index, format_time(state.until_us)),
     };
-    Some(format!("the backup file {file} of the {noun} {machine} is damaged ({why}){others}. {reach}"))
+    Some(format!("the backup file {file} of the {noun} {machine} cannot be restored ({why}){others}. {reach}"))
 }
 
 /// The condition of a machine with files in a cold storage class.
@@ -146,9 +169,14 @@ fn coldness(verdict: &Verdict) -> Option<Condition> {
     Some(Condition::new(&BACKUP_COLD, Subject::Machine(machine.clone()), message))
 }
 
+/// The time after its turn at which a check is overdue.
+fn overdue_limit(settings: &BackupSettings) -> Duration {
+    settings.time_between_checks().max(LATE_AFTER)
+}
+
 /// Whether a machine has missed a whole check, although this host has had the time for one.
 fn is_check_overdue(state: &CheckState, settings: &BackupSettings) -> bool {
-    let limit = settings.time_between_checks().max(LATE_AFTER);
+    let limit = overdue_limit(settings);
     state.owned_since.elapsed() > limit && state.verdict.as_ref().is_none_or(|it| age_of(it.checked_us) / 2 > limit)
 }
 
@@ -177,6 +205,8 @@ pub(crate) fn checked_backups(backups: &Backups, state: &State) -> Option<Checke
     backups.verdicts.for_each(|check| {
         if let Some(restorable) = check.verdict.as_ref().and_then(|verdict| verdict.restorable)
             && state.machines.contains_key(&check.group)
+            // All backups that the check has read may have been removed since.
+            && backups.timetable.oldest_index(check.group).is_none_or(|oldest| oldest <= restorable.index)
         {
             checked.checked_to_us.insert(check.group, restorable.until_us);
         }
@@ -199,9 +229,10 @@ pub(crate) fn add_metrics(backups: &Backups, controllers: &Controllers, page: &m
         let age = until_us.map_or_else(|| state.owned_since.elapsed(), age_of);
         restorable_age = restorable_age.max(age);
     });
-    backups.cluster_verdicts.for_each(|_, verdict| damaged_count += u64::from(!verdict.damaged.is_empty()));
+    let flawed = backups.cluster_verdicts.flawed();
+    damaged_count += flawed.iter().filter(|(_, verdict)| !verdict.damaged.is_empty()).count() as u64;
     page.add_rows([
-        ("backups_damaged", "Machines of which the last check has found a damaged backup or segment.", damaged_count),
+        ("backups_damaged", "Machines, also former ones, of which the last check has found a damaged file. The records count as one.", damaged_count),
         (
             "backup_restorable_age_seconds",
             "Age of the moment up to which checks have shown that all machines whose backups this host writes can be restored.",

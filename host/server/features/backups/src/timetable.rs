@@ -8,6 +8,7 @@ use std::{
 use parking_lot::Mutex;
 use telegraft_object_store::names::StoredBackup;
 use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::Index;
 
 use crate::removal::RemovalPlan;
 
@@ -141,6 +142,11 @@ impl Timetable {
     /// The name of a machine's newest backup, if that is known.
     pub(crate) fn newest_name(&self, group: u64) -> Option<String> {
         self.0.lock().get(&group)?.newest.as_ref().map(StoredBackup::name)
+    }
+
+    /// The lowest index of a machine's backups after the last removal, if that is known.
+    pub(crate) fn oldest_index(&self, group: u64) -> Option<Index> {
+        self.0.lock().get(&group)?.removal.as_ref()?.oldest_index
     }
 
     /// Why the location has refused to remove files, for each machine for which it has.
