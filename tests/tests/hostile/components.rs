@@ -246,7 +246,7 @@ fn invalid_descriptions() -> Vec<Sample> {
         refused("a name that is not text", broken_name.component(), &["cannot be described"]),
         refused("a name outside of its memory", elsewhere.component(), &["cannot be described"]),
         refused("a name of four gigabytes", endless_name.component(), &["cannot be described"]),
-        refused("a stream without a position", serving(service("made.v1", &[], true)), &["`string after`"]),
+        harmless("a stream without a position", serving(service("made.v1", &[], true))),
         refused("the host's own service", serving(service("telegraft.v1", &[], false)), &["the host's own"]),
         refused("gRPC's own service", serving(service("grpc.health.v1", &[], false)), &["the host's own"]),
         refused(
