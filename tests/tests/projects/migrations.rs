@@ -135,6 +135,23 @@ async fn a_rehearsal_fails_for_other_rows_only_if_it_is_strict_and_they_are_not_
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rehearsal_says_that_its_migrations_have_not_met_the_present_data() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let host = cluster.client(1)?.clone();
+    let first = Probe { init: "CREATE TABLE t (k)", ..PROBE }.build()?;
+    cluster.install(&first).await?;
+    write(&host, RUN, "INSERT INTO t VALUES (1)").await?;
+    let file = tempfile::NamedTempFile::new()?;
+    let second = Probe { schema: 2, init: "DELETE FROM t", ..PROBE }.build()?;
+    for (module, has_note) in [(first, false), (second, true)] {
+        fs::write(&file, module)?;
+        let ran = at(&host, &["module", "rehearse", &file.path().to_string_lossy()]).await?;
+        ensure!(ran.code == 0 && ran.stdout.contains("what they do to the present data") == has_note, "{ran:?}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_strict_rehearsal_fails_if_a_write_changes_too_many_rows_to_compare_them() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     let host = cluster.client(1)?.clone();

@@ -530,6 +530,12 @@ fn print_rehearsal(rehearsal: &Rehearsal, sides: &ComparedModules, expectations:
     if report.commands > 0 {
         expectations.print_verdict(report, output);
     }
+    if activation.init_runs {
+        output.line(
+            "note: the migrations ran before these writes, on older data. `telegraft module activate --dry-run` shows \
+             what they do to the present data",
+        );
+    }
 }
 
 /// Summarizes in one line whether the replies differ.
