@@ -29,11 +29,20 @@ pub(crate) struct HandleTable {
     objects: BTreeMap<u32, WasiObject>,
     /// It cannot overflow, because each use of WASI counts toward a limit of the call.
     next_key: u32,
-    /// Whether a handle was opened or closed after the instantiation.
-    pub has_changed: bool,
+    has_changed: bool,
 }
 
 impl HandleTable {
+    /// Whether a handle was opened or closed after the instantiation.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.has_changed
+    }
+
+    /// Takes the open handles as those with which each call begins.
+    pub(crate) fn finish_instantiation(&mut self) {
+        self.has_changed = false;
+    }
+
     /// Adds an object, and returns its key; `None` if too many handles are open.
     pub(crate) fn open(&mut self, object: WasiObject) -> Option<u32> {
         if self.objects.len() == HANDLES_MAX {

@@ -279,7 +279,7 @@ impl Guest {
     /// A new slot is taken only if `reserve` slots stay free. Returns whether the instance has both now; if not, it
     /// keeps neither. An instance whose [handles](crate::handles) have changed is never kept.
     pub(crate) fn take_slot(&mut self, slots: &Capacity, reserve: usize) -> bool {
-        if self.store.data().handles.has_changed {
+        if self.store.data().handles.has_changed() {
             self.kept = None;
             return false;
         }
@@ -434,7 +434,7 @@ impl Guest {
     /// Makes the instance fresh again. Returns its module's digest, and the bytes of its memory that it does not share
     /// with other instances. Returns `None` if it cannot be restored, and must be dropped.
     pub(crate) fn restore(&mut self, pages: &PageMap) -> Option<(Digest, usize)> {
-        if self.dead || self.store.data().handles.has_changed {
+        if self.dead || self.store.data().handles.has_changed() {
             return None;
         }
         let origin = self.origin.as_mut()?;

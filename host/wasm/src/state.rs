@@ -105,7 +105,7 @@ impl GuestState {
     /// Ends the instantiation, and returns its data. Each call begins with the handles that it has left.
     pub(crate) fn finish_instantiation(&mut self) -> CallState {
         self.is_instantiating = false;
-        self.handles.has_changed = false;
+        self.handles.finish_instantiation();
         self.clock_at_start = self.call.clock;
         self.finish_call()
     }

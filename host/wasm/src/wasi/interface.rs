@@ -51,7 +51,7 @@ impl<'l> WasiInterface<'l> {
     }
 
     /// Offers a function that ends the call with this trap.
-    pub(super) fn trap(&mut self, name: &str, trap: Trap) -> wasmtime::Result<()> {
+    pub(super) fn trapping_function(&mut self, name: &str, trap: Trap) -> wasmtime::Result<()> {
         self.0.failure(name, move |mut store| store.data_mut().trap(trap))
     }
 

@@ -19,7 +19,7 @@ mod sockets;
 mod streams;
 mod system;
 
-use wasmtime::component::{Component, Linker, types::ComponentItem};
+use wasmtime::component::{Component, Linker, Type, types::ComponentItem};
 
 use self::interface::WasiInterface;
 use crate::{allocator::Imports, state::GuestState};
@@ -95,6 +95,31 @@ pub(crate) fn linker_for(component: &Component, contract: &Linker<GuestState>) -
             }
         }
         offer(&mut interface)?;
+        // Wasmtime lets a guest declare `own` where the host expects `borrow`, and then removes the handle without
+        // telling the host. No function that does something takes an owned handle. An unavailable one never reads its
+        // arguments, and ends the instance.
+        for (name, item) in instance.exports(engine) {
+            if let ComponentItem::ComponentFunc(function) = item.ty
+                && function.params().any(|(_, parameter)| has_owned_handle(&parameter))
+            {
+                interface.unavailable_function(import_name, name)?;
+            }
+        }
     }
     Ok(imports.finish())
+}
+
+/// Whether a value of this type can contain an owned handle. Validation has bounded the type's depth and size.
+fn has_owned_handle(value_type: &Type) -> bool {
+    let is_in_payload = |payload: Option<Type>| payload.as_ref().is_some_and(has_owned_handle);
+    match value_type {
+        Type::Own(_) => true,
+        Type::List(list) => has_owned_handle(&list.ty()),
+        Type::Option(option) => has_owned_handle(&option.ty()),
+        Type::Tuple(tuple) => tuple.types().any(|item| has_owned_handle(&item)),
+        Type::Record(record) => record.fields().any(|field| has_owned_handle(&field.ty)),
+        Type::Variant(variant) => variant.cases().any(|case| is_in_payload(case.ty)),
+        Type::Result(result) => is_in_payload(result.ok()) || is_in_payload(result.err()),
+        _ => false,
+    }
 }

@@ -12,8 +12,8 @@ pub(super) fn offer_environment(interface: &mut WasiInterface<'_>) -> wasmtime::
 
 /// A call that exits has no reply, so it fails with any status.
 pub(super) fn offer_exit(interface: &mut WasiInterface<'_>) -> wasmtime::Result<()> {
-    interface.trap("exit", Trap::Exited)?;
-    interface.trap("exit-with-code", Trap::Exited)
+    interface.trapping_function("exit", Trap::Exited)?;
+    interface.trapping_function("exit-with-code", Trap::Exited)
 }
 
 pub(super) fn offer_terminals(interface: &mut WasiInterface<'_>) -> wasmtime::Result<()> {

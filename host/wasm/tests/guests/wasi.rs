@@ -15,6 +15,7 @@ const TIME_NS: u64 = CONTEXT.time_us * 1_000;
 const TICK_NS: u64 = 1_000;
 const HOUR_NS: u64 = 3_600_000_000_000;
 const TOO_MANY_BYTES: Cause = Cause::HandedOver { max: 256 << 20 };
+const IMPORTS: &str = include_str!("../../../../tests/modules/wasi/imports.wit");
 const KEEP_STDOUT: &str = "(global.set $kept (call $stdout))";
 
 /// Enough calls for a module to get restored instances.
@@ -22,11 +23,15 @@ const CALLS: usize = 12;
 
 /// Builds a module that runs `start` while it is instantiated, and `call` in each call.
 fn build(start: &str, call: &str) -> Vec<u8> {
+    build_with_imports(IMPORTS, start, call)
+}
+
+fn build_with_imports(imports: &str, start: &str, call: &str) -> Vec<u8> {
     let text = include_str!("../../../../tests/modules/wasi/module.wat");
     let mut core = wat::parse_str(text.replace("{start}", start).replace("{call}", call)).unwrap();
     let mut resolve = Resolve::default();
     resolve.push_str("machine.wit", include_str!("../../../../tests/modules/contract-0.1/machine.wit")).unwrap();
-    let package = resolve.push_str("imports.wit", include_str!("../../../../tests/modules/wasi/imports.wit")).unwrap();
+    let package = resolve.push_str("imports.wit", imports).unwrap();
     let world = resolve.select_world(&[package], Some("module")).unwrap();
     embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).unwrap();
     ComponentEncoder::default().module(&core).unwrap().encode().unwrap()
@@ -334,6 +339,25 @@ fn no_call_leaves_anything_for_the_next() {
         let mut guest = new_instance(&module);
         write_in(&mut guest, CONTEXT);
         assert_eq!(compiler().may_keep(&mut guest), is_restorable, "{call}");
+    }
+}
+
+#[test]
+fn a_call_cannot_give_away_a_handle_of_the_instantiation() {
+    for (resource, open, call) in [
+        ("pollable", "$timer (i64.const 1)", "(call $poll_copies (global.get $kept) (i32.const 1))"),
+        ("input-stream", "$stdin", "(call $splice (call $stdout) (global.get $kept) (i64.const 1) (i32.const 0x100))"),
+        ("network", "$network", "(call $resolve (global.get $kept) (i32.const 0x500) (i32.const 4) (i32.const 0x100))"),
+    ] {
+        let owning_imports = IMPORTS.replace(&format!("borrow<{resource}>"), resource);
+        let bytes = build_with_imports(&owning_imports, &format!("(global.set $kept (call {open}))"), call);
+        let module = compiler().prepare(&Digest::of(&bytes), || Ok(bytes)).unwrap().unwrap();
+        for _ in 0..CALLS {
+            let mut guest = compiler().fresh(&module, InstanceLimits::DEFAULT, label("wasi", "1")).unwrap();
+            assert_eq!(write_in(&mut guest, CONTEXT).answer, Err(trapped(Trap::UnavailableWasi)), "{resource}");
+            assert!(guest.is_dead() && !guest.is_restored(), "{resource}");
+            compiler().give_back(guest);
+        }
     }
 }
 
