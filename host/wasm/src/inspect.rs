@@ -7,13 +7,13 @@ use prost_reflect::{
     prost::Message as _,
     prost_types::{FileDescriptorProto, FileDescriptorSet},
 };
-use telegraft_ports::{Cause, Digest, truncate_text};
+use telegraft_ports::{Cause, Digest, chain, truncate_text};
 use wasmtime::{
     Engine,
     component::{Component, types::ComponentItem},
 };
 
-use crate::{bindings::Contract, method_options, restore::part_prefix, wasi};
+use crate::{bindings::Contract, method_options, restore::part_prefix, wasi, watch::GuestActivity};
 
 /// Maximum bytes of a module's name, and of its version.
 const LABEL_BYTES_MAX: usize = 64;
@@ -100,9 +100,10 @@ pub enum BadModule {
     /// The module's imports or exports have the right names but not the right types.
     #[error("the component does not fit the world {}", .0.world())]
     WrongTypes(Contract, #[source] RefusalSource),
-    /// The function `describe` did not return.
-    #[error("the module cannot be described")]
-    Undescribed(#[source] Cause),
+    /// The function `describe` did not return. The text quotes the module's log, and begins with "; ". It is empty
+    /// except in an inspection.
+    #[error("the module cannot be described: {}{}", chain(.0), .1)]
+    Undescribed(Cause, String),
     /// The function `describe` returned an invalid description.
     #[error("`describe` returned an invalid description: {0}")]
     BadDescription(String, #[source] Option<RefusalSource>),
@@ -112,6 +113,19 @@ pub enum BadModule {
 }
 
 impl BadModule {
+    /// Adds the first lines that the module has logged, if it was refused because it did not describe itself.
+    pub(crate) fn with_log(self, activity: &GuestActivity) -> Self {
+        let lines: Vec<&str> =
+            activity.lines.iter().flat_map(|line| line.text.lines()).filter(|line| !line.is_empty()).collect();
+        match self {
+            Self::Undescribed(cause, _) if !lines.is_empty() => {
+                let log = lines.join(" | ");
+                Self::Undescribed(cause, format!("; its log begins: {}", truncate_text(&log, DETAIL_BYTES_MAX)))
+            }
+            other => other,
+        }
+    }
+
     /// Whether only this host refuses the module, for example for lack of memory or time. All other refusals are
     /// properties of the bytes, the same on every host.
     #[must_use]

@@ -478,7 +478,7 @@ pub fn describe(
         }
         Err(ended) => {
             let rejection = ended.into_rejection()?;
-            Err(BadModule::Undescribed(rejection.cause))
+            Err(BadModule::Undescribed(rejection.cause, String::new()))
         }
     })
 }

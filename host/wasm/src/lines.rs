@@ -79,6 +79,8 @@ impl GuestLocation {
 pub(crate) struct CallLog {
     /// Number of lines that the guest has written, including those over the maximum.
     count: u32,
+    /// Whether the guest's lines are only counted.
+    is_muted: bool,
     /// Where the guest is, and after the end of the call where it was then.
     pub place: GuestLocation,
     /// Whether the guest has sent a [`SCRIPT_PREFIX`].
@@ -94,6 +96,12 @@ pub(crate) struct CallLog {
 }
 
 impl CallLog {
+    /// The log of an instantiation. All instantiations of a module write the same lines, so only that of the module's
+    /// inspection logs them.
+    pub(crate) fn for_instantiation() -> Self {
+        Self { is_muted: !watch::is_inspecting(), ..Self::default() }
+    }
+
     /// Records the guest's location if this line reports it. Returns whether it is such a line, which is then not
     /// logged.
     pub(crate) fn record_location(&mut self, level: Level, message: &str) -> bool {
@@ -146,6 +154,9 @@ impl CallLog {
     /// Logs a line of the guest, unless the call has logged too many.
     pub(crate) fn write(&mut self, module: &Arc<str>, level: Level, message: &str) {
         self.count = self.count.saturating_add(1);
+        if self.is_muted {
+            return;
+        }
         if level == Level::Error && self.has_logged_error.is_some() {
             self.has_logged_error = Some(true);
         }
@@ -264,6 +275,17 @@ mod tests {
         assert_eq!(printable("plain \u{e9}"), "plain \u{e9}");
         assert_eq!(printable("a\nb\r\u{1b}[2J\0\n"), "a\nb\\r\\u{1b}[2J\\u{0}");
         assert_eq!(printable(&"\u{1b}".repeat(1 << 20)).len(), LINE_BYTES_MAX);
+    }
+
+    #[test]
+    fn an_instantiation_logs_only_in_an_inspection() {
+        let instantiate = || CallLog::for_instantiation().write(&Arc::from("a 1"), Level::Info, "started");
+        assert_eq!(watch::watch_inspection(instantiate).1.lines.len(), 1);
+        let ((), seen) = watch::watch(Duration::MAX, || {
+            watch::begin(1, true);
+            instantiate();
+        });
+        assert!(seen.lines.is_empty());
     }
 
     #[test]

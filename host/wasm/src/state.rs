@@ -94,7 +94,7 @@ impl GuestState {
         GuestState {
             limits,
             module,
-            call: CallState::default(),
+            call: CallState { lines: CallLog::for_instantiation(), ..CallState::default() },
             is_instantiating: true,
             handles: HandleTable::default(),
             clock_at_start: MonotonicClock::default(),

@@ -60,6 +60,8 @@ struct WatchState {
     slow_after: Duration,
     /// The index of the running call; `None` between calls.
     index: Option<u64>,
+    /// Whether this is a [`watch_inspection`].
+    is_inspection: bool,
     seen: GuestActivity,
 }
 
@@ -70,7 +72,23 @@ thread_local! {
 /// Runs `work`, and returns what guests have done in it. A call is slow if it takes `slow_after` or longer.
 pub fn watch<T>(slow_after: Duration, work: impl FnOnce() -> T) -> (T, GuestActivity) {
     costs::clear();
-    let outer = CURRENT_WATCH.replace(Some(WatchState { slow_after, index: None, seen: GuestActivity::default() }));
+    watch_with(WatchState { slow_after, index: None, is_inspection: false, seen: GuestActivity::default() }, work)
+}
+
+/// Runs the inspection of a module, and returns what its instantiation and `describe` have logged. These have no
+/// entry, so their lines get the index 0.
+pub(crate) fn watch_inspection<T>(work: impl FnOnce() -> T) -> (T, GuestActivity) {
+    let seen = GuestActivity::default();
+    watch_with(WatchState { slow_after: Duration::MAX, index: Some(0), is_inspection: true, seen }, work)
+}
+
+/// Whether this thread is within [`watch_inspection`].
+pub(crate) fn is_inspecting() -> bool {
+    CURRENT_WATCH.with_borrow(|watching| watching.as_ref().is_some_and(|state| state.is_inspection))
+}
+
+fn watch_with<T>(state: WatchState, work: impl FnOnce() -> T) -> (T, GuestActivity) {
+    let outer = CURRENT_WATCH.replace(Some(state));
     let result = work();
     (result, CURRENT_WATCH.replace(outer).map(|watching| watching.seen).unwrap_or_default())
 }
@@ -91,7 +109,7 @@ pub(crate) fn begin(index: u64, is_write: bool) -> Option<Instant> {
 /// Records the end of a call.
 pub(crate) fn end(started_at: Instant, module: &Arc<str>, method: &str, fuel: u64) {
     CURRENT_WATCH.with_borrow_mut(|watching| {
-        let Some(WatchState { slow_after, index, seen }) = watching else { return };
+        let Some(WatchState { slow_after, index, seen, .. }) = watching else { return };
         let index = index.take().unwrap_or_default();
         let time = started_at.elapsed();
         costs::add(GuestCallCost { index, fuel, time });

@@ -50,6 +50,7 @@ use crate::{
     spares::InstancePool,
     state::GuestState,
     wasi,
+    watch::watch_inspection,
 };
 
 /// Number of modules that may be compiled ahead of their activation at a time. A log that is applied again may bring
@@ -173,8 +174,9 @@ impl Compiler {
                 settle_claim(claim, outcome)?
             }
         };
-        let (description, service) = match describe(&prepared, InstanceLimits::DEFAULT) {
-            Ok(described) => described?,
+        let (outcome, activity) = watch_inspection(|| describe(&prepared, InstanceLimits::DEFAULT));
+        let (description, service) = match outcome {
+            Ok(described) => described.map_err(|bad| bad.with_log(&activity))?,
             Err(fault) => {
                 return Err(BadModule::NotChecked("its description cannot be read".to_owned(), Some(source(fault))));
             }

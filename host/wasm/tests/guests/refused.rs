@@ -39,9 +39,9 @@ fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
         (wasm(later), |bad| matches!(bad, BadModule::ForeignImport { hint, .. } if hint.contains("another version"))),
         (wasm(hollow), |bad| matches!(bad, BadModule::WrongTypes(..))),
         (sound[..sound.len() - 1].to_vec(), |bad| matches!(bad, BadModule::Invalid(_))),
-        (describing("(unreachable)"), |bad| matches!(bad, BadModule::Undescribed(Cause::Trapped { .. }))),
+        (describing("(unreachable)"), |bad| matches!(bad, BadModule::Undescribed(Cause::Trapped { .. }, _))),
         (describing("(loop $l (br $l))"), |bad| {
-            matches!(bad, BadModule::Undescribed(Cause::LimitReached { limit: Limit::Fuel, .. }))
+            matches!(bad, BadModule::Undescribed(Cause::LimitReached { limit: Limit::Fuel, .. }, _))
         }),
         (named(""), |bad| matches!(bad, BadModule::BadDescription(why, _) if why.contains("is empty"))),
         (named("two words"), |bad| matches!(bad, BadModule::BadDescription(why, _) if why.contains("white space"))),

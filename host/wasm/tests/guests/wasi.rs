@@ -228,8 +228,19 @@ fn exit_and_http_end_the_call_with_the_reason() {
 
     let refusal = compiler().inspect(&build("(call $exit (i32.const 1))", "")).unwrap_err();
     let is_right =
-        matches!(refusal, BadModule::Undescribed(Cause::Trapped { instantiating: true, trap: Trap::Exited }));
+        matches!(refusal, BadModule::Undescribed(Cause::Trapped { instantiating: true, trap: Trap::Exited }, _));
     assert!(is_right, "{refusal:?}");
+}
+
+#[test]
+fn a_refusal_quotes_what_the_instantiation_has_printed() {
+    let start = "(call $print (call $stderr) (i32.const 0) (i32.const 10)) (call $exit (i32.const 1))";
+    let refusal = compiler().inspect(&build(start, "")).unwrap_err().to_string();
+    assert!(refusal.ends_with("may say why; its log begins: one | two | \u{fffd}\\u{1b}"), "{refusal}");
+
+    // An activation describes the module too, and its result must not depend on the log.
+    let refusal = telegraft_wasm::describe(&prepare(start, ""), InstanceLimits::DEFAULT).unwrap().err().unwrap();
+    assert!(refusal.to_string().ends_with("may say why"), "{refusal}");
 }
 
 #[test]
