@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use telegraft_ports::{
     CallAbort, Cause, Digest, MachineFault,
-    cause::Limit,
+    cause::{self, Limit},
     memory::{self, HOST, Holder, MemoryReservation, TaskKind},
 };
 use telegraft_proto::{
@@ -268,6 +268,9 @@ impl Guest {
                     Some(trap) => trap_cause(*trap, /* instantiating */ true).into(),
                     None if error.is::<PoolConcurrencyLimitError>() => {
                         exhaustion_fault("too many guest instances at once", error)
+                    }
+                    None if traps::is_caused_by_guest(&error) => {
+                        Cause::Trapped { instantiating: true, trap: cause::Trap::BrokeComponentModel }.into()
                     }
                     None => exhaustion_fault("a guest could not be instantiated", error),
                 },

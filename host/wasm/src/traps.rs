@@ -7,7 +7,7 @@ use telegraft_ports::{
     cause::{Limit, Trap},
     truncate_text,
 };
-use wasmtime::{OutOfMemory, PoolConcurrencyLimitError, Trap as EngineTrap};
+use wasmtime::{OutOfMemory, PoolConcurrencyLimitError, Trap as EngineTrap, WasmBacktrace};
 
 use crate::{bindings::telegraft::machine::types, limits::HOSTCALL_BYTES_MAX, stack::without_stack};
 
@@ -37,7 +37,7 @@ pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
         None => (),
     }
     // Only this host lacks the resource, so another host would come to a result.
-    if error.is::<OutOfMemory>() || error.is::<PoolConcurrencyLimitError>() || error.is::<io::Error>() {
+    if is_lack_of_resources(&error) {
         return engine_fault(error).into();
     }
     if error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::Oversized) {
@@ -50,6 +50,16 @@ pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
     // memory, alignment, valid text. Only the guest's behavior decides them.
     tracing::warn!(error = error.root_cause().to_string(), "a guest broke a rule of the component model");
     Cause::Trapped { instantiating: false, trap: Trap::BrokeComponentModel }.into()
+}
+
+fn is_lack_of_resources(error: &wasmtime::Error) -> bool {
+    error.is::<OutOfMemory>() || error.is::<PoolConcurrencyLimitError>() || error.is::<io::Error>()
+}
+
+/// Whether the guest has caused this error of an instantiation, which is not a trap. Only an error that was raised
+/// while the guest's code ran has a backtrace, and [`classify_error`] blames the guest for the same errors in a call.
+pub(crate) fn is_caused_by_guest(error: &wasmtime::Error) -> bool {
+    error.is::<WasmBacktrace>() && !is_lack_of_resources(error) && !error.is::<MachineFault>()
 }
 
 /// The cause for a trap. It has a text of our own, which does not change with the engine's version. `instantiating`

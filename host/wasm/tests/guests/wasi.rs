@@ -305,6 +305,13 @@ fn a_handle_that_is_forged_closed_or_of_another_resource_ends_the_call() {
 }
 
 #[test]
+fn a_forged_handle_in_the_instantiation_is_the_fault_of_the_module() {
+    let refusal = compiler().inspect(&build("(call $drop_stream (i32.const 7))", "")).unwrap_err();
+    let expected = Cause::Trapped { instantiating: true, trap: Trap::BrokeComponentModel };
+    assert!(matches!(&refusal, BadModule::Undescribed(cause, _) if *cause == expected), "{refusal:?}");
+}
+
+#[test]
 fn an_instantiation_has_a_clock_and_random_values_of_no_entry_and_keeps_its_handles() {
     let start = format!(
         "{KEEP_STDOUT} (call $put (call $monotonic)) (call $put (call $random)) (call $block (call $timer (i64.const 50000)))"
