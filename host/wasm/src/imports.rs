@@ -21,6 +21,10 @@ use crate::{
     state::{CallState, GuestState},
 };
 
+/// Maximum bytes that a short read may pass to the host. Handling them takes time but no fuel, and entries wait
+/// meanwhile.
+const SHORT_READ_BYTES_MAX: usize = 1 << 20;
+
 /// Bytes that each value or log line counts in addition to its own bytes.
 const VALUE_BYTES: usize = 16;
 
@@ -295,19 +299,23 @@ impl GuestState {
     }
 
     /// Counts bytes that the guest passes to the host, even if the call fails: copying and checking them consumes no
-    /// fuel. Also ends a canceled read.
+    /// fuel. Also ends a canceled read, and a short read that has passed too much.
     pub(crate) fn count_passed_bytes(&mut self, bytes: usize) -> wasmtime::Result<()> {
         if self.call.database.as_ref().is_some_and(|database| database.is_canceled()) {
             return Err(self.end(Cause::QueryCanceled.into()));
         }
         self.call.passed_bytes = self.call.passed_bytes.saturating_add(bytes);
+        if self.call.passed_bytes > SHORT_READ_BYTES_MAX {
+            self.cancel_short_read()?;
+        }
         if self.call.passed_bytes <= HOSTCALL_BYTES_MAX {
             return Ok(());
         }
         Err(self.end(Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into()))
     }
 
-    /// Ends a short read that is about to log. It may be abandoned and run again, which would log its lines twice.
+    /// Ends the call if it is a short read, which then runs again as an ordinary read. This comes before each line of
+    /// the log, which would otherwise appear twice.
     pub(crate) fn cancel_short_read(&mut self) -> wasmtime::Result<()> {
         if self.call.database.as_deref().is_some_and(Database::is_in_short_read) {
             return Err(self.end(Cause::QueryCanceled.into()));

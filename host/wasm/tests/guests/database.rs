@@ -54,6 +54,20 @@ impl TestDatabase {
         guest.ask(Box::new(database), self.context, &ask).1.map_err(cause)
     }
 
+    /// Makes a guest answer a short read, on the writer's connection.
+    pub fn short_read(&mut self, guest: &mut Guest) -> Result<Bytes, Cause> {
+        let mut database = self.database.take().expect("the database");
+        database.begin().expect("begin");
+        database.enter_short_read(&LIMITS, &self.context.stamp());
+        let read = GuestRequest::Query { method: "", payload: &[], caller: None };
+        let (database, answer) = guest.ask(database, self.context, &read);
+        let mut database = database.expect("it comes back however the call ended");
+        database.leave_guest();
+        database.roll_back().expect("the end of the transaction");
+        self.database = Some(database);
+        answer.map_err(cause)
+    }
+
     /// The text that a SQL query returns.
     pub fn text(&self, sql: &str) -> String {
         let database = self.database.as_ref().expect("the database");

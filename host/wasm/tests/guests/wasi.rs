@@ -257,6 +257,16 @@ fn huge_requests_and_endless_uses_end_the_call() {
 }
 
 #[test]
+fn a_read_that_keeps_the_host_busy_is_not_short() {
+    let mut database = TestDatabase::with("");
+    let taking =
+        |bytes: u32| new_instance(&prepare("", &format!("(call $random_bytes (i64.const {bytes}) (i32.const 0x100))")));
+    assert!(database.short_read(&mut taking(1_000)).is_ok());
+    assert_eq!(database.short_read(&mut taking(100_000)), Err(Cause::QueryCanceled));
+    assert!(database.query(&mut taking(100_000), "", &Cancellation::default()).is_ok());
+}
+
+#[test]
 fn endless_sleeps_and_polls_end_the_call() {
     // Uses up most of the call's bytes, so that the test is fast.
     let prelude = "(call $write_zeroes (call $stdout) (i64.const 0xfe00000) (i32.const 0x100))
