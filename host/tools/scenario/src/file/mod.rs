@@ -93,16 +93,26 @@ impl Scenario {
     /// # Errors
     /// Returns the first mistake in the file, with its line. Files that are not modules are mistakes too.
     pub fn from_file(path: impl AsRef<Path>, module: &Module) -> Result<Self, Mistake> {
-        let path = path.as_ref();
+        Self::from_file_with_reader(path.as_ref(), module, &|file| {
+            std::fs::read(file).map(Bytes::from).with_context(|| format!("{} cannot be read", file.display()))
+        })
+    }
+
+    /// Like [`Scenario::from_file`], but `read_module` returns the component for the path of each further module.
+    ///
+    /// # Errors
+    /// Those of [`Scenario::from_file`].
+    pub fn from_file_with_reader(
+        path: &Path,
+        module: &Module,
+        read_module: &dyn Fn(&Path) -> anyhow::Result<Bytes>,
+    ) -> Result<Self, Mistake> {
         let name = path.display().to_string();
         let text = telegraft_ports::input::text(path).context("it cannot be read");
         let no_line = None;
         let text = text.map_err(|error| Mistake::new(&name, no_line, error))?;
         let folder = path.parent().unwrap_or(Path::new("."));
-        read(&name, &text, module.clone(), &|file| {
-            let path = folder.join(file);
-            std::fs::read(&path).map(Bytes::from).with_context(|| format!("{} cannot be read", path.display()))
-        })
+        read(&name, &text, module.clone(), &|file| read_module(&folder.join(file)))
     }
 
     /// Reads a scenario from a text, with modules in memory. `modules` returns the bytes of a file that the text names.

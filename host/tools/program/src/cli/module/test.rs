@@ -2,7 +2,7 @@
 
 use std::{
     io::{IsTerminal, stderr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -82,7 +82,9 @@ pub async fn run(args: &TestArgs, output: Output) -> Result<(), Failure> {
     }
     let module = Module::new(bytes)
         .map_err(|failure| Failure::usage(format!("{}: {}", args.file.display(), chain(&failure))))?;
-    let mut scenario = Scenario::from_file(&args.scenario, &module).map_err(|mistake| mistake_failure(&mistake))?;
+    let read_module = |file: &Path| read(file).map_err(|failure| anyhow::Error::msg(failure.message));
+    let mut scenario = Scenario::from_file_with_reader(&args.scenario, &module, &read_module)
+        .map_err(|mistake| mistake_failure(&mistake))?;
     if has_strict_checks(&args.scenario)? {
         scenario.inherit_strict_checks();
     }
