@@ -7,7 +7,7 @@ use prost_reflect::{
     prost::Message as _,
     prost_types::{FileDescriptorProto, FileDescriptorSet},
 };
-use telegraft_ports::{Cause, Digest, chain, truncate_text};
+use telegraft_ports::{Cause, Digest, chain_verbatim, truncate_text};
 use wasmtime::{
     Engine,
     component::{Component, types::ComponentItem},
@@ -102,7 +102,7 @@ pub enum BadModule {
     WrongTypes(Contract, #[source] RefusalSource),
     /// The function `describe` did not return. The text quotes the module's log, and begins with "; ". It is empty
     /// except in an inspection.
-    #[error("the module cannot be described: {}{}", chain(.0), .1)]
+    #[error("the module cannot be described: {}{}", chain_verbatim(.0), .1)]
     Undescribed(Cause, String),
     /// The function `describe` returned an invalid description.
     #[error("`describe` returned an invalid description: {0}")]
