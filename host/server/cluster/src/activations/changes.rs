@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{ClusterFeature, command};
-use telegraft_machine::{Limits, ModuleRecord, engine_name};
+use telegraft_machine::{Limits, ModuleRecord, engine_name, trial::has_named_migrations};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit};
 use telegraft_proto::{
     internal::{
@@ -252,29 +252,43 @@ impl ResolvedMachine {
             // at its upload.
             self.readiness.begin_compiling(&self.reader, digest, timeout).await;
             self.readiness.wait_until_compiled(digest, timeout).await;
+            self.catch_up_for_checks(&module.name, returns, timeout).await?;
             if let Some(message) = self.trials.missing_migration_message(&module, returns).await? {
                 return Err(Refusal::new(Cause::PreconditionFailed, message));
             }
             self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
-            pending_work = self.pending_work_for(&module.name, timeout).await?;
+            pending_work = self.pending_work_for(&module.name);
         }
         let activate = Activate { returns, expected_index, ..activation_entry(&self.host, digest, reuse, limits) };
         let (index, _) = self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?;
         Ok((index, pending_work))
     }
 
-    /// The work that a module with this name would take over now from a module of another name.
-    pub async fn pending_work_for(
-        &self,
-        name: &str,
-        timeout: Option<Duration>,
-    ) -> Result<Option<PendingWork>, Refusal> {
-        if self.reader.active().is_none_or(|active| active.record.name == name) {
-            return Ok(None);
+    /// Applies the newest records of migrations, alarms and calls before a module with this name is checked. A host that
+    /// stays behind fails only if it knows of named migrations, and never in a return, which may be urgent.
+    async fn catch_up_for_checks(&self, name: &str, returns: bool, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let is_current = self.catch_up(timeout).await.is_ok();
+        if is_current || returns || !read_blocking(|| has_named_migrations(&self.reader, name))? {
+            return Ok(());
         }
-        // This host may not have applied the newest alarms and calls yet.
-        self.until_current(self.writes.deadline(timeout)).await?;
-        read_blocking(|| self.reader.pending_work_for(name))
+        self.until_current(self.writes.deadline(timeout)).await
+    }
+
+    /// The work that a module with this name would take over from a module of another name, as far as this host knows.
+    /// It is only for a warning, so a failed read counts as none.
+    fn pending_work_for(&self, name: &str) -> Option<PendingWork> {
+        read_blocking(|| self.reader.pending_work_for(name)).ok().flatten()
+    }
+
+    /// The work that a rollback to this module hands over. A host that cannot catch up soon reports what it knows.
+    pub async fn pending_work_of_rollback(&self, to: Digest, timeout: Option<Duration>) -> Option<PendingWork> {
+        let name = self.module(to).ok().flatten()?.name;
+        // If the active module is outdated here, the machine rejects the rollback that was planned with it.
+        if self.reader.active()?.record.name == name {
+            return None;
+        }
+        let _ = self.catch_up(timeout).await;
+        self.pending_work_for(&name)
     }
 
     /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it

@@ -158,10 +158,8 @@ pub async fn roll_back(
     machine.check_not_halted()?;
     let (to, rollback) = machine.plan_rollback(&from_digest, discard_since_activation, requester.timeout).await?;
     // A kept state brings back its own alarms and calls.
-    let pending_work = match machine.module(to)? {
-        Some(module) if !discard_since_activation => machine.pending_work_for(&module.name, requester.timeout).await?,
-        _ => None,
-    };
+    let pending_work =
+        if discard_since_activation { None } else { machine.pending_work_of_rollback(to, requester.timeout).await };
     let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
     let detail = format!("to {}{discards}", machine.module_label(to)?);
     let (index, reply) = requester
