@@ -19,12 +19,14 @@ use super::{
     data_loss,
     edited_migrations::{FirstEdit, MigrationComparison},
     guest_tables::migration_names,
+    missing_migration_cache::{MigrationCheck, MissingMigrationCache},
     setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
 use crate::{
     ModuleRecord,
     apply::machine::SqliteMachine,
     options::MachineOptions,
+    read::reader::MachineReader,
     state::{keeper::StateKeeper, schema::DATABASE_FILE},
 };
 
@@ -51,6 +53,18 @@ pub struct DryRun {
     pub data_losses: Vec<DataLoss>,
     /// The alarms and results that the module takes over from one of another name.
     pub pending_work: Option<PendingWork>,
+    /// Whether the module has the active one's name and schema version, but lacks one of its named migrations. Other
+    /// machines may have recorded that name, even if this one has not.
+    pub lacks_active_migration: bool,
+}
+
+/// Whether the machine has recorded the name of any migration of this module.
+///
+/// # Errors
+///
+/// If the machine cannot be read.
+pub fn has_named_migrations(live: &MachineReader, module: &str) -> Result<bool, MachineFault> {
+    live.read(|database, _| Ok(!migration_names(database.host(), module).is_empty()))
 }
 
 /// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `reserve_bytes` free.
@@ -86,6 +100,7 @@ pub fn dry_run_on_empty(
         edited_parameters: None,
         data_losses: Vec::new(),
         pending_work: None,
+        lacks_active_migration: false,
     })
 }
 
@@ -114,6 +129,7 @@ impl Trial<'_> {
         drop(reader);
         let recorded = migration_names(machine.core().conn()?, &inspection.name);
         let edit = self.find_edited_migration(candidate, &inspection, &recorded, &folder)?;
+        let lacks_active_migration = self.lacks_active_migration(candidate, &inspection)?;
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
@@ -128,6 +144,7 @@ impl Trial<'_> {
             edited_parameters: edit.parameters,
             data_losses,
             pending_work,
+            lacks_active_migration,
         })
     }
 
@@ -135,7 +152,7 @@ impl Trial<'_> {
     /// `load` returns the module's bytes, and `returns` is that of its activation.
     ///
     /// The machine itself would activate such a module unless `init` runs and refuses. This check copies no data, and
-    /// runs no module unless the machine has recorded names.
+    /// runs no module unless the machine has recorded names and the `cache` lacks the result.
     ///
     /// # Errors
     ///
@@ -144,6 +161,7 @@ impl Trial<'_> {
         &self,
         module: &ModuleRecord,
         returns: bool,
+        cache: &MissingMigrationCache,
         load: impl FnOnce() -> Result<Vec<u8>, MachineFault>,
     ) -> Result<Option<String>, TrialError> {
         let Some(active) = self.live.active().filter(|active| active.record.digest != module.digest) else {
@@ -154,12 +172,35 @@ impl Trial<'_> {
         if recorded.is_empty() || is_refused_as_older {
             return Ok(None);
         }
-        let prepared = self.compiler.prepare(&module.digest, load)??;
+        let check = MigrationCheck {
+            candidate: module.digest,
+            active: active.record.digest,
+            limits: active.limits,
+            returns,
+            recorded,
+        };
+        cache.get_or_find(check, |check| -> Result<Option<String>, TrialError> {
+            let prepared = self.compiler.prepare(&module.digest, load)??;
+            let folder = TrialFolder::new(self.folder)?;
+            let comparison = MigrationComparison::new(&active, &folder, self.stop);
+            let continues_active = !returns && active.record.name == module.name;
+            let missing = comparison.first_missing(&prepared, module.schema, &check.recorded, continues_active)?;
+            Ok(missing.map(|missing| missing.name))
+        })
+    }
+
+    /// See [`DryRun::lacks_active_migration`].
+    fn lacks_active_migration(&self, candidate: &Candidate, inspection: &Inspection) -> Result<bool, TrialError> {
+        let Some(active) = self.live.active().filter(|active| active.record.digest != inspection.digest) else {
+            return Ok(false);
+        };
+        if active.record.name != inspection.name || active.record.schema != inspection.schema {
+            return Ok(false);
+        }
+        let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
         let folder = TrialFolder::new(self.folder)?;
         let comparison = MigrationComparison::new(&active, &folder, self.stop);
-        let continues_active = !returns && active.record.name == module.name;
-        let missing = comparison.first_missing(&prepared, module.schema, &recorded, continues_active)?;
-        Ok(missing.map(|missing| missing.name))
+        comparison.lacks_active_name(&prepared)
     }
 
     /// The first migration of the active module that a later version has changed, or that a return to an earlier version

@@ -198,6 +198,16 @@ impl<'a> MigrationComparison<'a> {
         Ok(is.first_missing(schema, recorded.range(..=schema), &active_names))
     }
 
+    /// Whether the active module has a named migration that the candidate lacks.
+    pub fn lacks_active_name(&self, candidate: &PreparedModule) -> Result<bool, TrialError> {
+        let (_, was) = self.trace_init(self.empty_database()?, &self.active.prepared, None)?;
+        if was.names.is_empty() {
+            return Ok(false);
+        }
+        let (_, is) = self.trace_init(self.empty_database()?, candidate, None)?;
+        Ok(was.names.values().any(|name| is.number_of(name).is_none()))
+    }
+
     /// The first migration of the active module that differs in a candidate with the same name, whose schema version is
     /// no lower. The live machine has `recorded` these names of migrations.
     pub fn first_edited(

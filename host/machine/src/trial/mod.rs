@@ -33,6 +33,7 @@ mod import;
 mod lineage;
 mod live_check;
 mod migration_size;
+mod missing_migration_cache;
 mod offline;
 mod past;
 mod rehearse;
@@ -47,10 +48,11 @@ pub use telegraft_sqlite::SpaceDemand;
 
 pub use self::{
     candidate::{Activation, Candidate},
-    dry_run::{DryRun, dry_run_on_empty},
+    dry_run::{DryRun, dry_run_on_empty, has_named_migrations},
     explain::CallExplanation,
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
     live_check::{LiveCheck, StaleRead},
+    missing_migration_cache::MissingMigrationCache,
     offline::OfflineMachine,
     past::ENTRIES_PER_TRANSACTION,
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},

@@ -280,6 +280,7 @@ impl Trial<'_> {
                 edited: None,
                 edited_parameters: None,
                 pending_work: None,
+                lacks_active_migration: false,
                 data_losses,
             };
             return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });

@@ -271,6 +271,18 @@ fn a_recorded_name_is_missed_in_a_return_and_after_a_module_of_another_name() {
 }
 
 #[test]
+fn a_changed_name_is_reported_by_a_machine_that_has_not_recorded_it() {
+    let massage = with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]);
+    let mut logged = LoggedRig::empty();
+    logged.install(&with_migrations(&[CREATE, MASSAGE]));
+    logged.install(&massage);
+    let renamed = logged.dry_run(&with_migrations(&[CREATE, &named(2, "renamed", MASSAGE)])).unwrap();
+    assert_eq!(renamed.edited, None);
+    assert!(renamed.lacks_active_migration);
+    assert!(!logged.dry_run(&Probe { version: "next", ..massage }).unwrap().lacks_active_migration);
+}
+
+#[test]
 fn a_module_from_before_a_name_can_get_a_correction() {
     let mut logged = LoggedRig::empty();
     logged.install(&with_migrations(&[CREATE, &named(2, "massage", MASSAGE)]));

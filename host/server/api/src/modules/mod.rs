@@ -12,18 +12,19 @@ use telegraft_proto::{
     v1::{
         ActivateModule, ActivatedModule, DescribeModule, DryRunReport, ListModules, ModuleDescription, ModuleInfo,
         ModuleList, PruneModules, RehearsalEvent, RemoveModule, RemovedModules, RollbackModule, RolledBack, TryModule,
-        UploadModule, UploadedModule, edited_migration::Kind, modules_server::Modules,
+        UploadModule, UploadedModule, modules_server::Modules,
     },
 };
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     activations::{
+        changes::check_imports,
         cluster, dry_runs,
         requests::{self, module_info},
     },
     machines::{first_write::TemplateModule, resolved::ResolvedMachine},
-    modules::trials::describe_missing_migration,
+    modules::trials::missing_migration_refusal,
     requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -102,15 +103,18 @@ impl Modules for Service {
         };
         let Some(machine) = machine else {
             let tried = self.machines.trial_workspace.dry_run_on_empty(self.host.clone(), candidate).await?;
+            check_imports(&self.host, &tried.inspection).await?;
             return Ok(Response::new(dry_run_report(tried)));
         };
         let tried = machine.trials.dry_run(candidate).await?;
+        check_imports(&self.host, &tried.inspection).await?;
+        let missing_migration = missing_migration_refusal(&tried);
         let demand = tried.activation.demand;
         let mut report = dry_run_report(tried);
         if report.refused.is_empty()
-            && let Some(missing) = report.edited_migration.as_ref().filter(|edit| edit.kind() == Kind::Missing)
+            && let Some(refusal) = missing_migration
         {
-            report.refused = describe_missing_migration(&report.name, &missing.name);
+            report.refused = refusal;
             report.refused_code = Code::FailedPrecondition.into();
         }
         if report.refused.is_empty()

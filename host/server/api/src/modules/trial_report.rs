@@ -22,6 +22,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         edited_parameters,
         data_losses,
         pending_work,
+        lacks_active_migration,
     } = report;
     let (refused, refused_code) = match activation.refused {
         Some(rejection) => (rejection.message(), rejection.code() as i32),
@@ -63,6 +64,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         pending_work,
         migrations: activation.migrations,
         has_data_checks: true,
+        lacks_active_migration,
     }
 }
 

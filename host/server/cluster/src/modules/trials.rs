@@ -21,10 +21,13 @@ use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_machine::{
     BackupLabel, MachineReader, ModuleRecord,
-    trial::{self, CallExplanation, Candidate, DryRun, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
+    trial::{
+        self, CallExplanation, Candidate, DryRun, MissingMigrationCache, Rehearsal, RehearsalEvent, Trial, TrialError,
+        TrialFolder,
+    },
 };
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
-use telegraft_proto::v1::TriedRows;
+use telegraft_proto::v1::{TriedRows, edited_migration::Kind};
 use telegraft_raft::{Index, Storage};
 use telegraft_server_base::{
     process::tasks::spawn_request_task,
@@ -91,6 +94,7 @@ pub struct TrialWorkspace {
     all_machines_run: AtomicBool,
     /// The module that is being tried on many machines.
     pub dry_run_cache: DryRunCache,
+    missing_migration_cache: MissingMigrationCache,
 }
 
 impl TrialWorkspace {
@@ -109,6 +113,7 @@ impl TrialWorkspace {
             machines: Mutex::default(),
             all_machines_run: AtomicBool::new(false),
             dry_run_cache: DryRunCache::default(),
+            missing_migration_cache: MissingMigrationCache::default(),
         })
     }
 
@@ -241,7 +246,11 @@ impl Trials {
                 machine.module_bytes(digest).or_else(|_| module_files(&host.settings.data_dir).bytes(digest))
             };
             let trial = Trial { compiler: &room.compiler, live: machine, folder: &room.folder, stop: &|| false };
-            trial.missing_migration(&record, returns, load)
+            match trial.missing_migration(&record, returns, &room.missing_migration_cache, load) {
+                // A return may be the way out of a full disk.
+                Err(TrialError::Fault(fault)) if returns && fault.kind == FaultKind::NoSpace => Ok(None),
+                missing => missing,
+            }
         };
         let missing = tokio::task::spawn_blocking(find).await.map_err(panicked)?.map_err(refusal_for)?;
         Ok(missing.map(|migration| describe_missing_migration(&module.name, &migration)))
@@ -378,9 +387,15 @@ impl Trials {
     }
 }
 
-/// The refusal of a version of `module` that lacks the recorded `migration`.
+/// Why hosts would refuse the activation that was `tried`, if the module lacks a migration that the machine has run.
 #[must_use]
-pub fn describe_missing_migration(module: &str, migration: &str) -> String {
+pub fn missing_migration_refusal(tried: &DryRun) -> Option<String> {
+    let missing = tried.edited.as_ref().filter(|edit| edit.kind() == Kind::Missing)?;
+    Some(describe_missing_migration(&tried.inspection.name, &missing.name))
+}
+
+/// The refusal of a version of `module` that lacks the recorded `migration`.
+fn describe_missing_migration(module: &str, migration: &str) -> String {
     format!(
         "migration {migration:?} of {module} has run, and this version does not have it. Merge the branch that has it, \
          restore its name, or first roll back to a version from before it"

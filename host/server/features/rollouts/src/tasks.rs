@@ -31,6 +31,7 @@ use telegraft_server_cluster::{
         DirectoryHandle, Forwarding, MachineResolver, Machines, RunningMachines, inheritance::until_inherited,
         initial_config::effective_limits, resolved::ResolvedMachine,
     },
+    modules::trials::missing_migration_refusal,
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -202,7 +203,8 @@ impl Worker {
                 ..activation_entry(&machine.host, digest, module.reuse, machine.host.initial_limits())
             })
         };
-        let pending_work = pending_work_of_step(machine, rollout, &body)?;
+        // This is only for a warning, so it must not stop the step.
+        let pending_work = pending_work_of_step(machine, rollout, &body).ok().flatten();
         let (_, reply) = machine
             .submit(Command { body: Some(body), ..Command::default() }, machine.writes.deadline(timeout))
             .await?;
@@ -270,8 +272,12 @@ async fn dry_run(machine: &ResolvedMachine, rollout: &RolloutRecord) -> Result<R
         let bytes = read_module_bytes(&machine.host, digest_of(&module)?).await?;
         Ok::<_, Refusal>(Candidate { returns: rollout.returns, ..candidate(&machine.host, bytes, module.reuse) })
     };
-    let rejection = machine.trials.dry_run(read).await?.activation.refused;
-    Ok(refusal_reply(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
+    let tried = machine.trials.dry_run(read).await?;
+    let refusal = match &tried.activation.refused {
+        Some(rejection) => Some(rejection.message()),
+        None => missing_migration_refusal(&tried),
+    };
+    Ok(refusal_reply(refusal.map(|why| format!("in a dry run: {why}")).unwrap_or_default()))
 }
 
 /// The entry that rolls a machine back from a module, if that is to be done.
