@@ -30,8 +30,7 @@ pub(crate) fn total_losses<'a>(losses: impl Iterator<Item = &'a DataLoss>) -> Ve
 
 /// The refusal of migrations that would lose more than the `allowed` data; `None` if they would not. Each report comes
 /// with the name of its machine. Downgrades are exempt, because removing what a migration has added is their purpose.
-#[must_use]
-pub fn data_loss_refusal<'a>(
+pub(crate) fn data_loss_refusal<'a>(
     reports: impl Iterator<Item = (&'a String, &'a DryRunReport)>,
     allowed: &[String],
 ) -> Option<String> {

@@ -36,12 +36,12 @@ mod submission;
 mod text;
 mod trials;
 
-pub use data_losses::{data_loss_refusal, describe_loss};
+pub use data_losses::describe_loss;
 pub use differences::differences;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use manifest::check_manifest;
 pub use observed::{ObservedCluster, ObservedMachine};
-pub use pending_work::{describe_pending_work, pending_work_refusal};
+pub use pending_work::{describe_pending_work, loss_and_work_refusal};
 pub use plan::{Plan, catch_up, drift, plan};
 pub use request::{DraftError, draft};
 pub use steps::{Change, Step};

@@ -3,7 +3,10 @@
 use telegraft_ports::truncate_text;
 use telegraft_proto::v1::{DryRunReport, PendingWork};
 
-use crate::text::{counted, list_names, printable};
+use crate::{
+    data_losses::data_loss_refusal,
+    text::{counted, list_names, printable},
+};
 
 /// The name by which `--allow-data-loss` confirms it. No table has this name unless SQL quotes it.
 const CONFIRMATION: &str = "pending-work";
@@ -52,10 +55,20 @@ pub(crate) fn total_pending_work<'a>(reports: impl Iterator<Item = &'a DryRunRep
     })
 }
 
+/// The refusal of a module that would lose data, take over pending work, or both; `None` if all that is `allowed`.
+#[must_use]
+pub fn loss_and_work_refusal<'a>(
+    reports: impl Iterator<Item = (&'a String, &'a DryRunReport)> + Clone,
+    allowed: &[String],
+) -> Option<String> {
+    let refusals = [data_loss_refusal(reports.clone(), allowed), pending_work_refusal(reports, allowed)];
+    let messages: Vec<_> = refusals.into_iter().flatten().collect();
+    (!messages.is_empty()).then(|| messages.join("\n"))
+}
+
 /// The refusal of a module that would take over pending work; `None` if it would not, or if that is `allowed`. Each
 /// report comes with the name of its machine.
-#[must_use]
-pub fn pending_work_refusal<'a>(
+fn pending_work_refusal<'a>(
     reports: impl Iterator<Item = (&'a String, &'a DryRunReport)>,
     allowed: &[String],
 ) -> Option<String> {

@@ -1,17 +1,18 @@
 //! The dry runs of a plan, and their evaluation. A *trial* covers machines that are alike. If the module would migrate
-//! their data, or has another name, each of them gets a dry run. Otherwise the first one stands for all.
+//! their data, has another name, or lacks a named migration, each of them gets a dry run. Otherwise the first one stands
+//! for all.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use telegraft_ports::{cause::Migration, sizes::format_count};
 use telegraft_proto::v1::{
-    DeployProject, DryRunReport, EditedMigration, MachineDryRun, TryModule, edited_migration::Kind,
+    DeployProject, DryRunReport, EditedMigration, MachineDryRun, TableChange, TryModule, edited_migration::Kind,
 };
 
 use crate::{
     data_losses::{data_loss_refusal, describe_loss, total_losses},
     observed::ObservedMachine,
-    pending_work::{describe_pending_work, pending_work_refusal, total_pending_work},
+    pending_work::{describe_pending_work, loss_and_work_refusal, total_pending_work},
     steps::Step,
     text::{counted, list_names, printable},
 };
@@ -40,8 +41,9 @@ impl Trial {
     #[must_use]
     pub fn next_request(&self) -> Option<TryModule> {
         let none_refused = self.reports.last().is_none_or(|last| last.refused.is_empty());
-        let may_differ =
-            |first: &DryRunReport| first.init_runs || self.lowers_schema(first) || self.changes_name(first);
+        let may_differ = |first: &DryRunReport| {
+            first.init_runs || first.lacks_active_migration || self.lowers_schema(first) || self.changes_name(first)
+        };
         if !none_refused || !self.reports.first().is_none_or(may_differ) {
             return None;
         }
@@ -96,13 +98,12 @@ impl Trial {
         if !request.strict_checks || request.for_dev {
             return None;
         }
-        let reports = || self.machines.iter().zip(&self.reports);
-        let refusal = data_loss_refusal(reports(), &request.allowed_losses);
+        let reports = self.machines.iter().zip(&self.reports);
         // A rollback may be urgent, so it only warns of pending work, as it does of what a downgrade loses.
-        if refusal.is_some() || self.request.returns {
-            return refusal;
+        if self.request.returns {
+            return data_loss_refusal(reports, &request.allowed_losses);
         }
-        pending_work_refusal(reports(), &request.allowed_losses)
+        loss_and_work_refusal(reports, &request.allowed_losses)
     }
 
     /// The message about changes that break deployed clients, if there are any.
@@ -147,8 +148,14 @@ impl Trial {
             let wait = Duration::from_micros(self.reports.iter().map(|report| report.wait_us).max().unwrap_or(0));
             let tried = counted(self.reports.len() as u64, "machine");
             let data_losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
+            let table_changes = total_table_changes(&self.reports);
             let shown = self.reports.iter().find(|report| edit_of(report).is_some()).unwrap_or(first);
-            step.details.extend(describe_effects(&DryRunReport { data_losses, pending_work: None, ..shown.clone() }));
+            step.details.extend(describe_effects(&DryRunReport {
+                table_changes,
+                data_losses,
+                pending_work: None,
+                ..shown.clone()
+            }));
             step.details.push(format!(
                 "tried on copies of {tried}: writes would wait up to {:.1} ms",
                 wait.as_secs_f64() * 1e3
@@ -207,12 +214,38 @@ pub fn describe_effects(report: &DryRunReport) -> Vec<String> {
     if let more @ 1.. = report.schema_changes.len().saturating_sub(CHANGES_SHOWN_MAX) {
         lines.push(format!("and {} more changes of the schema", format_count(more as u64)));
     }
-    lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", printable(&rows.table))));
+    lines.extend(report.table_changes.iter().map(describe_table_change));
     lines.extend(report.data_losses.iter().map(|loss| format!("warning: loses {}", describe_loss(loss))));
     lines.extend(report.pending_work.iter().map(|work| format!("warning: {}", describe_pending_work(work))));
     lines.extend(describe_edited_migration(report).map(|edited| format!("warning: {edited}")));
     lines.extend(breaking_change_lines(report));
     lines
+}
+
+/// Adds up the changed rows of each table.
+fn total_table_changes(reports: &[DryRunReport]) -> Vec<TableChange> {
+    let mut totals = BTreeMap::new();
+    for change in reports.iter().flat_map(|report| &report.table_changes) {
+        let total = totals
+            .entry(&change.table)
+            .or_insert_with(|| TableChange { table: change.table.clone(), ..TableChange::default() });
+        total.inserted = total.inserted.saturating_add(change.inserted);
+        total.updated = total.updated.saturating_add(change.updated);
+        total.deleted = total.deleted.saturating_add(change.deleted);
+    }
+    totals.into_values().collect()
+}
+
+/// Such as "changes rows of bookings: 5 updated".
+fn describe_table_change(change: &TableChange) -> String {
+    let mut counts = Vec::new();
+    for (count, verb) in [(change.inserted, "inserted"), (change.updated, "updated"), (change.deleted, "deleted")] {
+        if count > 0 {
+            counts.push(format!("{} {verb}", format_count(count)));
+        }
+    }
+    let separator = if counts.is_empty() { "" } else { ": " };
+    format!("changes rows of {}{separator}{}", printable(&change.table), counts.join(", "))
 }
 
 fn breaking_change_lines(report: &DryRunReport) -> Vec<String> {
@@ -283,6 +316,7 @@ pub fn describe_newer_data(report: &DryRunReport) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use telegraft_ports::Cause;
+    use telegraft_proto::v1::{DataLoss, PendingWork};
 
     use super::*;
 
@@ -295,6 +329,39 @@ mod tests {
         assert!(!told(size.clone()).contains("migrations"));
         let failed = Cause::MigrationFailed { migration: Migration::Init, label: "chat 2".into(), cause: size.into() };
         assert!(told(failed).contains("migrations"));
+    }
+
+    #[test]
+    fn each_machine_is_tried_if_the_module_lacks_a_named_migration() {
+        let reports = vec![DryRunReport { lacks_active_migration: true, ..DryRunReport::default() }];
+        let trial = Trial { machines: vec!["a".into(), "b".into()], reports, ..Trial::default() };
+        assert_eq!(trial.next_request().unwrap().machine, "b");
+    }
+
+    #[test]
+    fn changed_rows_are_counted_over_all_machines() {
+        let report = |updated, deleted| DryRunReport {
+            table_changes: vec![TableChange { table: "bookings".into(), inserted: 0, updated, deleted }],
+            ..DryRunReport::default()
+        };
+        let totals = total_table_changes(&[report(2, 0), report(3, 1)]);
+        let lines: Vec<_> = totals.iter().map(describe_table_change).collect();
+        assert_eq!(lines, ["changes rows of bookings: 5 updated, 1 deleted"]);
+    }
+
+    #[test]
+    fn one_refusal_names_both_lost_data_and_pending_work() {
+        let report = DryRunReport {
+            init_runs: true,
+            data_losses: vec![DataLoss { table: "bookings".into(), column: String::new(), count: 1 }],
+            pending_work: Some(PendingWork { alarms: 1, ..PendingWork::default() }),
+            ..DryRunReport::default()
+        };
+        let trial = Trial { machines: vec!["a".into()], reports: vec![report], ..Trial::default() };
+        let message =
+            trial.data_loss_message(&DeployProject { strict_checks: true, ..DeployProject::default() }).unwrap();
+        assert!(message.contains("--allow-data-loss bookings"), "{message}");
+        assert!(message.contains("--allow-data-loss pending-work"), "{message}");
     }
 
     #[test]

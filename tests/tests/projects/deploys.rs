@@ -143,6 +143,7 @@ async fn the_file_may_be_saved_by_any_editor_and_its_errors_have_lines() -> Resu
     }
     for (right, wrong, why) in [
         ("quota = 2", "qouta = 2", "unknown field `qouta`"),
+        ("name = \"desk\"", "check = \"strict\"", "`name`, `checks`, "),
         ("quota = 2", "quota = \"two\"", "invalid type"),
         ("calls = [\"team/*\"]", "calls = [\"https://mail.example\"]", "belongs into `destinations`"),
         ("database_bytes", "databse_bytes", "databse_bytes"),

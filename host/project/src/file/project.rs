@@ -112,7 +112,11 @@ impl ProjectFile {
             }
             Ok(keys)
         };
-        let top_level = keys_of(table.clone())?;
+        // `Keys` lacks `checks`, so its list of the valid keys does too.
+        let top_level = keys_of(table.clone()).map_err(|mut error| {
+            error.why = error.why.replace("one of `name`, `hosts`", "one of `name`, `checks`, `hosts`");
+            error
+        })?;
         // The environment of `telegraft dev` need not be in the file.
         let mut chosen = environment.is_none_or(|name| name == DEV).then_some(top_level);
         // Parse every environment, so that a typo shows long before the deployment that needs it.

@@ -32,12 +32,15 @@ use super::{
     vite::Vite,
     watch::{prune, take_snapshots, wait_until_active},
 };
-use crate::cli::project::{
-    advice::ClusterFlags,
-    build::Builder,
-    display,
-    file::{file_error_failure, load},
-    submit::{SubmittedDeployment, submit},
+use crate::cli::{
+    module::author::has_strict_checks,
+    project::{
+        advice::ClusterFlags,
+        build::Builder,
+        display,
+        file::{file_error_failure, load},
+        submit::{SubmittedDeployment, submit},
+    },
 };
 
 /// Writes the grants of the test users, which the hosts read again when they change.
@@ -176,7 +179,7 @@ impl Application {
         }
         self.left_out = wanted.left_out;
         let entries = wanted.manifest.machines.clone();
-        let strict_checks = crate::cli::module::author::has_strict_checks(&file.folder)?;
+        let strict_checks = has_strict_checks(&file.folder)?;
         let request = DeployProject {
             project: name.clone(),
             manifest: Some(wanted.manifest),

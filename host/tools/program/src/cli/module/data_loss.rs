@@ -3,7 +3,7 @@
 use clap::Args;
 use telegraft_cli_base::{connect::Target, failure::Failure, machines};
 use telegraft_directory::{ClusterFeature, MAIN_NAME};
-use telegraft_project::{data_loss_refusal, pending_work_refusal};
+use telegraft_project::loss_and_work_refusal;
 
 use super::dry_runs::CandidateModule;
 use crate::cli::{
@@ -47,9 +47,8 @@ impl DataLossOptions {
         };
         let reports =
             reports.map_err(|failure| module.take_refusal().unwrap_or(failure).with_note("nothing was changed"))?;
-        let named_reports = || reports.iter().map(|(name, report)| (name, report));
-        let allowed = &self.allow_data_loss;
-        match data_loss_refusal(named_reports(), allowed).or_else(|| pending_work_refusal(named_reports(), allowed)) {
+        let named_reports = reports.iter().map(|(name, report)| (name, report));
+        match loss_and_work_refusal(named_reports, &self.allow_data_loss) {
             Some(refusal) => Err(Failure::refused(format!("nothing was changed:\n{refusal}"))),
             None => Ok(()),
         }
