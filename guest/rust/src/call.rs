@@ -149,12 +149,26 @@ pub struct Command<'a> {
     /// The ids, and the number of random sequences, that the method has used.
     ids: Cell<Option<Ids>>,
     sequences: Cell<u64>,
+    /// The name of the module, if `module!` has made this call.
+    module: Option<&'static str>,
 }
 
 impl<'a> Command<'a> {
     /// Creates the argument for a write to `store`, in the entry `context`.
     pub fn new(store: &'a dyn Store, context: &'a Context) -> Self {
-        Self { query: Query::new(store, context), ids: Cell::new(None), sequences: Cell::new(0) }
+        Self { query: Query::new(store, context), ids: Cell::new(None), sequences: Cell::new(0), module: None }
+    }
+
+    /// Says which module writes, so that its records of migrations are told from those of other modules.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_module(mut self, name: &'static str) -> Self {
+        self.module = Some(name);
+        self
+    }
+
+    pub(crate) fn module_name(&self) -> Option<&'static str> {
+        self.module
     }
 
     /// Runs one statement, and returns the number of rows it changed; 0 for DDL.

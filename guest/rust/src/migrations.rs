@@ -104,15 +104,20 @@ fn in_run_order(migrations: &[Migration], records: &[Record], applied_count: u32
     Ok(order.into_iter().filter_map(|place| migrations.get(place).copied()).collect())
 }
 
-/// The records of the module that has run all these `migrations`. [`downgrade`] and [`continue_backfills`] are not told
-/// its name, so it is recognized by the names of its migrations.
+/// The records of the module that has run all these `migrations`. Without `module!`, the command lacks its name, so
+/// it is recognized by the names of its migrations.
 fn records_of_active_module(command: &Command<'_>, migrations: &[Migration]) -> Result<Vec<Record>, Failure> {
     if !has_names(migrations) {
         return Ok(Vec::new());
     }
     let mut records = migration_records::read(command)?;
-    let is_listed = |record: &Record| migrations.iter().any(|migration| migration.name == Some(record.name.as_str()));
-    let has_only_listed = |module: &str| records.iter().filter(|record| record.module == module).all(is_listed);
+    if let Some(module) = command.module_name() {
+        records.retain(|record| record.module == module);
+        return Ok(records);
+    }
+    let has_only_listed = |module: &str| {
+        records.iter().filter(|record| record.module == module).all(|record| is_listed(record, migrations))
+    };
     let mut newest = records.iter().filter(|one| one.position == schema_of(migrations) && has_only_listed(&one.module));
     let module = newest.next().map(|record| record.module.clone());
     if newest.next().is_some() {
@@ -120,18 +125,25 @@ fn records_of_active_module(command: &Command<'_>, migrations: &[Migration]) -> 
             "two modules of this machine have the same names for all their migrations",
         ));
     }
-    if module.is_none() {
-        // Either no name is recorded yet, or the machine has run the migrations of another branch. The order of the list
-        // would then lead to the wrong migration.
-        let schema_of_module =
-            |module: &str| records.iter().filter(|record| record.module == module).map(|record| record.position).max();
-        let may_be_own = |record: &Record| schema_of_module(&record.module) == Some(schema_of(migrations));
-        if let Some(record) = records.iter().find(|record| !is_listed(record) && may_be_own(record)) {
-            return Err(migration_records::missing_failure(&record.name));
-        }
-    }
     records.retain(|record| Some(&record.module) == module.as_ref());
     Ok(records)
+}
+
+fn is_listed(record: &Record, migrations: &[Migration]) -> bool {
+    migrations.iter().any(|migration| migration.name == Some(record.name.as_str()))
+}
+
+/// For a module whose name and records are unknown. Either it has recorded no name yet, or the machine has run the
+/// migrations of another branch. Refuses if it may be the latter, because the order of the list would then be wrong.
+fn check_no_other_branch(command: &Command<'_>, migrations: &[Migration]) -> Result<(), Failure> {
+    let records = migration_records::read(command)?;
+    let schema_of_module =
+        |module: &str| records.iter().filter(|record| record.module == module).map(|record| record.position).max();
+    let may_be_own = |record: &Record| schema_of_module(&record.module) == Some(schema_of(migrations));
+    match records.iter().find(|record| !is_listed(record, migrations) && may_be_own(record)) {
+        Some(record) => Err(migration_records::missing_failure(&record.name)),
+        None => Ok(()),
+    }
 }
 
 /// Takes the next step of a backfill, if that is what a call of [`Module::apply`](crate::Module::apply) with this
@@ -145,11 +157,13 @@ pub fn continue_backfills(
     if method != ON_ALARM || !has_backfills(migrations) {
         return None;
     }
-    let records = records_of_active_module(command, migrations);
-    let backfills = match records.and_then(|records| in_run_order(migrations, &records, schema_of(migrations))) {
-        Ok(ordered) => ordered.last()?.backfills?,
+    let records = match records_of_active_module(command, migrations) {
+        Ok(records) => records,
         Err(failure) => return Some(Err(failure)),
     };
+    // Every alarm comes through here, so the records of another branch must not fail it.
+    let ordered = in_run_order(migrations, &records, schema_of(migrations));
+    let backfills = ordered.as_deref().unwrap_or(migrations).last()?.backfills?;
     Some(backfills.on_alarm(command, request)?.map(|()| Vec::new()))
 }
 
@@ -257,6 +271,9 @@ pub fn downgrade(command: &Command<'_>, to_schema: u32, migrations: &[Migration]
         )));
     }
     let records = records_of_active_module(command, migrations)?;
+    if records.is_empty() && has_names(migrations) && command.module_name().is_none() {
+        check_no_other_branch(command, migrations)?;
+    }
     let migrations = in_run_order(migrations, &records, newest)?;
     for (earlier, migration) in migrations.iter().enumerate().skip(to_schema as usize).rev() {
         let Some(down) = migration.down else {

@@ -105,7 +105,7 @@ macro_rules! module {
                 method: &str,
                 command: &[u8],
             ) -> ::core::result::Result<::std::vec::Vec<u8>, $crate::Failure> {
-                let call = $crate::Command::new(store, context);
+                let call = $crate::Command::new(store, context).for_module(Self::NAME);
                 let step = if const { $crate::has_backfills($migrations) } {
                     $crate::continue_backfills(&call, method, command, $migrations)
                 } else {
@@ -156,7 +156,7 @@ macro_rules! module {
                 to_schema: u32,
             ) -> ::core::result::Result<(), $crate::Failure> {
                 let downgrade: fn(&$crate::Command<'_>, u32) -> ::core::result::Result<(), $crate::Failure> = $downgrade;
-                downgrade(&$crate::Command::new(store, context), to_schema)
+                downgrade(&$crate::Command::new(store, context).for_module(<Self as $crate::Module>::NAME), to_schema)
             }
         }
 

@@ -1,7 +1,8 @@
 //! Migrations with names run once each, in whichever order branches are merged.
 
 use telegraft_guest::{
-    Backfill, Command, Context, Failure, MemoryStore, Migration, downgrade, has_backfills, migrate, params,
+    Backfill, Command, Context, Failure, MemoryStore, Migration, ON_ALARM, continue_backfills, downgrade,
+    has_backfills, migrate, params,
 };
 
 const CREATE: Migration = Migration::new(&["CREATE TABLE services (name TEXT)"]);
@@ -71,8 +72,10 @@ fn the_module_of_another_branch_undoes_no_migration() -> Result<(), Failure> {
     let command = Command::new(&store, &CONTEXT);
     migrate("spa", &command, None, &[CREATE, MASSAGE.named("massage")])?;
     command.execute("INSERT INTO services VALUES ('yoga')", params![])?;
-    let message = downgrade(&command, 1, &[CREATE, YOGA.named("yoga")]).unwrap_err().message;
-    assert!(message.contains("massage has run, and this version does not have it"), "{message}");
+    for caller in [&command, &Command::new(&store, &CONTEXT).for_module("spa")] {
+        let message = downgrade(caller, 1, &[CREATE, YOGA.named("yoga")]).unwrap_err().message;
+        assert!(message.contains("massage has run, and this version does not have it"), "{message}");
+    }
     assert_eq!(services(&command)?, ["massage", "yoga"]);
     Ok(())
 }
@@ -85,6 +88,31 @@ fn a_migration_whose_name_is_not_recorded_is_undone_by_its_position() -> Result<
     migrate("spa", &command, None, &[CREATE, MASSAGE])?;
     downgrade(&command, 1, &[CREATE, MASSAGE.named("massage")])?;
     assert!(services(&command)?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn another_module_with_as_many_named_migrations_blocks_no_downgrade() -> Result<(), Failure> {
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT).for_module("spa");
+    migrate("other", &command, None, &[Migration::new(&[]).named("first"), Migration::new(&[]).named("second")])?;
+    migrate("spa", &command, None, &[CREATE, MASSAGE])?;
+    downgrade(&command, 1, &[CREATE, MASSAGE.named("massage")])?;
+    assert!(services(&command)?.is_empty());
+    Ok(())
+}
+
+#[test]
+fn the_records_of_another_module_or_branch_block_no_alarm() -> Result<(), Failure> {
+    const UPPER: Migration =
+        Migration::new(&[]).backfills(&[Backfill::update("upper", "services", "rowid", "name = 1")]);
+    let store = MemoryStore::open().unwrap();
+    let command = Command::new(&store, &CONTEXT);
+    migrate("spa", &command, None, &[CREATE, MASSAGE.named("massage")])?;
+    for caller in [&command, &Command::new(&store, &CONTEXT).for_module("spa")] {
+        // An empty request is an alarm without a name, which is not that of the backfills.
+        assert!(continue_backfills(caller, ON_ALARM, &[], &[CREATE, UPPER.named("upper")]).is_none());
+    }
     Ok(())
 }
 
