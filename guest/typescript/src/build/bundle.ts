@@ -124,7 +124,10 @@ function withoutLibrary({ code, files }: RawBundle): string {
   return parts.join("");
 }
 
-/** A project of an earlier release lacks the zones. It must still build, because a package that names them may be used only in UTC. */
+/**
+ * A project of an earlier release lacks the zones.
+ * It must still build unless it has strict checks, because a package that names them may be used only in UTC.
+ */
 async function canAddZones(isStrict: boolean): Promise<boolean> {
   const { hasZoneData } = await import("../native/zone-table.js");
   if (hasZoneData()) {

@@ -239,7 +239,7 @@ pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(
 
 /// Brings the lock file up to date, or tells the author to do that if it belongs to another manager than npm or pnpm.
 fn update_lock_file(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
-    let manager = PackageManager::of(project);
+    let manager = PackageManager::installer_of(project)?;
     if let Some(advice) = manager.install_advice() {
         say(&format!("{} manages these packages: {advice}", manager.name()));
         return Ok(());
