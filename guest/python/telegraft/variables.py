@@ -38,6 +38,9 @@ _VALUES_MAX = 10_000
 # The objects that lead to more values than that, by their ids.
 _large_objects: dict[int, object] = {}
 
+# The variables that have had their warning for such an object.
+_large_variables: set[str] = set()
+
 # The variables whose change has had its warning.
 _reported: set[str] = set()
 
@@ -93,6 +96,7 @@ class _Snapshot:
             self._save(value)
             if len(self._pending) > _VALUES_MAX:
                 _large_objects[id(root)] = root
+                _warn_of_size(self._variable)
                 del self.parts[part_count:]
                 return
         self._visited.update(visited)
@@ -172,6 +176,13 @@ def _are_same(saved: list[object], present: list[object]) -> bool:
 def _attributes_of(owner: ModuleType | type) -> dict[str, object]:
     """Leaves out Python's own attributes, and imported modules: a package gets each only once."""
     return {name: value for name, value in vars(owner).items() if not name.startswith("__") and not isinstance(value, ModuleType)}
+
+
+def _warn_of_size(variable: str) -> None:
+    if variable not in _large_variables:
+        _large_variables.add(variable)
+        effect = "so tests neither undo nor report changes to them. A host forgets them after each call"
+        print(f"warning: {variable} has more than {_VALUES_MAX:,} values, {effect}", file=sys.stderr)
 
 
 def _warn_of_change(variable: str) -> None:

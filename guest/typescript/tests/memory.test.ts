@@ -102,6 +102,15 @@ test("large data is read once, and the data beside it is still reset", async (co
   assert.deepEqual([state.count, cities.length], [0, 20_000]);
 });
 
+test("a variable that is too large to reset gets one warning", async (context) => {
+  await imported(context, "module.ts", "export const streets = Array.from({ length: 20_000 }, (_, number) => number);");
+  const write = context.mock.method(process.stderr, "write", () => true);
+  call("strict", () => 0);
+  call("strict", () => 0);
+  const warnings = write.mock.calls.filter((one) => /streets.* has more than 10,000 values/.test(String(one.arguments[0])));
+  assert.equal(warnings.length, 1);
+});
+
 test("a JSON file is reset as a whole, unless it is large", async (context) => {
   const places = Object.fromEntries(Array.from({ length: 20_000 }, (_, zip) => [`zip${zip}`, { zip }]));
   await imported(context, "places.json", JSON.stringify(places));

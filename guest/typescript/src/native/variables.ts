@@ -4,6 +4,7 @@
 // closures or private fields. So objects that may have such state stay as they are: a partial reset could break them.
 
 import { Buffer } from "node:buffer";
+import process from "node:process";
 import { types } from "node:util";
 
 import { warnOfDifference } from "./differences.js";
@@ -14,6 +15,17 @@ const VALUES_MAX = 10_000;
 
 /** The objects that lead to more values than that. */
 const largeObjects = new WeakSet<object>();
+
+/** The variables that have had their warning for such an object. */
+const largeNames = new Set<string>();
+
+function warnOfLargeVariable(name: string): void {
+  if (!largeNames.has(name)) {
+    largeNames.add(name);
+    const size = `more than ${VALUES_MAX.toLocaleString("en-US")} values`;
+    process.stderr.write(`warning: ${name} has ${size}, so tests neither undo nor report changes to them. A host forgets them after each call\n`);
+  }
+}
 
 /** A part of the memory, as it was before a call. */
 interface Snapshot {
@@ -142,7 +154,7 @@ function allVariables(): Variable[] {
 }
 
 /** The snapshots of the data that a variable's value leads to, apart from the objects that are `saved` already. Adds its own to these. */
-function saveData(root: unknown, openClasses: Set<unknown>, saved: Set<unknown>): Snapshot[] {
+function saveData(name: string, root: unknown, openClasses: Set<unknown>, saved: Set<unknown>): Snapshot[] {
   const snapshots: Snapshot[] = [];
   const visited = new Set<unknown>();
   // The loop also goes through the values that it adds.
@@ -156,6 +168,7 @@ function saveData(root: unknown, openClasses: Set<unknown>, saved: Set<unknown>)
     const snapshot = saveObject(value as object, openClasses, values);
     if (values.length > VALUES_MAX) {
       largeObjects.add(root as object);
+      warnOfLargeVariable(name);
       return [];
     }
     if (snapshot) {
@@ -175,7 +188,7 @@ function saveMemory(variables: Variable[]): Map<Snapshot, string> {
   for (const variable of variables) {
     const saved = variable.get();
     snapshots.set({ hasChanged: () => !Object.is(saved, variable.get()), restore: () => variable.set?.(saved) }, variable.name);
-    saveData(saved, openClasses, savedObjects).forEach((snapshot) => snapshots.set(snapshot, variable.name));
+    saveData(variable.name, saved, openClasses, savedObjects).forEach((snapshot) => snapshots.set(snapshot, variable.name));
   }
   return snapshots;
 }

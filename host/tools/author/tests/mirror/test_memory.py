@@ -66,3 +66,10 @@ class Memory(unittest.TestCase):
         source = self.imported("places.py", "cities = [{'zip': zip} for zip in range(20_000)]\nstate = {'cities': cities, 'count': 0}")
         call(lambda: (source.state.update(count=1), source.cities[0].update(zip=-1)))
         self.assertEqual((source.state["count"], source.cities[0]), (0, {"zip": -1}))
+
+    def test_a_global_that_is_too_large_to_reset_gets_one_warning(self) -> None:
+        self.imported("roads.py", "streets = list(range(20_000))")
+        with contextlib.redirect_stderr(io.StringIO()) as printed:
+            call(lambda: None)
+            call(lambda: None)
+        self.assertEqual(printed.getvalue().count("streets has more than 10,000 values"), 1)
