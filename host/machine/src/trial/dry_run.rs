@@ -194,7 +194,8 @@ impl Trial<'_> {
         let Some(active) = self.live.active().filter(|active| active.record.digest != inspection.digest) else {
             return Ok(false);
         };
-        if active.record.name != inspection.name || active.record.schema != inspection.schema {
+        // A return must not depend on the trials of all machines, of which one may have halted.
+        if candidate.returns || active.record.name != inspection.name || active.record.schema != inspection.schema {
             return Ok(false);
         }
         let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;

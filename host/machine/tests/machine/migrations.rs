@@ -279,6 +279,8 @@ fn a_changed_name_is_reported_by_a_machine_that_has_not_recorded_it() {
     let renamed = logged.dry_run(&with_migrations(&[CREATE, &named(2, "renamed", MASSAGE)])).unwrap();
     assert_eq!(renamed.edited, None);
     assert!(renamed.lacks_active_migration);
+    let way_back = Candidate { returns: true, ..candidate(&with_migrations(&[CREATE, MASSAGE])) };
+    assert!(!dry_run(&logged.rig, &way_back).unwrap().lacks_active_migration);
     assert!(!logged.dry_run(&Probe { version: "next", ..massage }).unwrap().lacks_active_migration);
 }
 
