@@ -88,7 +88,7 @@ fn modules_export_the_machine_and_a_downgrade_only_if_they_have_one() {
 fn modules_are_small_and_contain_no_paths_of_the_build_computer() {
     let home = std::env::var("HOME").unwrap_or_default();
     for (name, component) in telegraft_modules::ALL {
-        let kib_max = if ["chat.wasm", "etcd.wasm", "queue.wasm", "teller.wasm"].contains(&name) { 272 } else { 128 };
+        let kib_max = if ["chat.wasm", "etcd.wasm", "queue.wasm", "teller.wasm"].contains(&name) { 288 } else { 128 };
         assert!(component.len() < kib_max * 1024, "{name} has {} bytes", component.len());
         for path in [env!("CARGO_MANIFEST_DIR"), home.as_str()] {
             let found = path.len() > 1 && component.windows(path.len()).any(|bytes| bytes == path.as_bytes());

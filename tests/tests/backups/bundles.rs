@@ -308,15 +308,23 @@ async fn busy_machines_share_their_requests_and_idle_ones_need_none() -> Result<
         seen.filter(|line| line.starts_with("PUT") || line.contains("list-type")).collect::<Vec<_>>()
     };
 
-    paid_requests();
-    let started_at = Instant::now();
     let mut indexes = Vec::new();
-    while started_at.elapsed() < 4 * LOG_INTERVAL {
-        indexes = shops.write("busy").await?;
-        tokio::time::sleep(LOG_INTERVAL / 16).await;
+    let mut requests = Vec::new();
+    let mut intervals = 0.0;
+    // The first checks come once within a minute, and are no cost of archiving.
+    for _ in 0..3 {
+        paid_requests();
+        let started_at = Instant::now();
+        while started_at.elapsed() < 4 * LOG_INTERVAL {
+            indexes = shops.write("busy").await?;
+            tokio::time::sleep(LOG_INTERVAL / 16).await;
+        }
+        requests = paid_requests();
+        intervals = started_at.elapsed().div_duration_f64(LOG_INTERVAL);
+        if requests.iter().all(|line| !line.contains("_checks")) {
+            break;
+        }
     }
-    let requests = paid_requests();
-    let intervals = started_at.elapsed().div_duration_f64(LOG_INTERVAL);
     let per_machine_and_interval = requests.len() as f64 / intervals / OF_THREE_HOSTS as f64;
     ensure!(per_machine_and_interval <= 2.0, "{requests:#?}");
     ensure!(requests.iter().any(|line| line.ends_with(".bundle")), "{requests:#?}");

@@ -117,7 +117,7 @@ async fn damaged_records_get_a_successor_and_are_reported_until_they_are_gone() 
     let folder = tempfile::tempdir()?;
     let place = &*folder.path().to_string_lossy();
     // Without a check, the host would look at its records again only after a day.
-    let cluster = start_with_backups(1, place, "check_interval = \"1s\"").await?;
+    let cluster = start_with_backups(1, place, "check_interval = \"1s\"\nlog_interval = \"200ms\"").await?;
     until_backed_up(&folder.path().join("main"), 0).await?;
     until_records_exist(folder.path()).await?;
     create_machine(&cluster, "last").await?;
