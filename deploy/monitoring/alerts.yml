@@ -744,7 +744,7 @@ groups:
           severity: warning
           kind: backup_damaged
         annotations:
-          summary: "Some of a machine's older backups or segments are damaged, and the cluster could not repair them."
+          summary: "Older backups, segments or records are damaged, and the cluster could not repair them."
           description: "Find out what has changed or removed files in `backups.folder`. `telegraft backup list` shows what you can still restore. The condition ends when the damaged files are replaced or removed."
           runbook: "docs/operating/backup-storage.md"
 
@@ -755,7 +755,7 @@ groups:
           severity: error
           kind: backup_unrestorable
         annotations:
-          summary: "A machine's newest backup, or a segment after it, is damaged."
+          summary: "A machine's newest backup, a segment after it, or the newest file of the cluster's records is damaged."
           description: "The host writes a new backup by itself. If the condition stays, run `telegraft backup` to another place, and then find out what damages the files in `backups.folder`."
           runbook: "docs/operating/backup-storage.md"
 
