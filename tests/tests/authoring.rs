@@ -265,7 +265,7 @@ async fn a_project_is_rebuilt_and_swapped_when_its_sources_change_and_its_data_i
     ensure!(migrated["question"] == format!("{}!", kept["question"].as_str().unwrap_or_default()), "{migrated}");
     fs::write(&library, source)?;
     let refused = dev.event("failed", BUILD).await?;
-    ensure!(refused["error"]["message"].to_string().contains("schema version"), "{refused}");
+    ensure!(refused["error"]["message"].to_string().contains("has had 2 migrations"), "{refused}");
     let listed = dev.ask(2, &["module", "list"]).await?.json()?;
     let active = listed["modules"].as_array().context("no modules")?.iter().find(|module| module["active"] == true);
     ensure!(active.is_some_and(|module| module["schema"] == 2), "{listed}");
