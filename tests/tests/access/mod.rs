@@ -5,6 +5,7 @@ mod calls;
 pub mod closed;
 mod configuration;
 mod issuers;
+mod profiles;
 mod repair;
 mod revocation;
 mod rollouts;

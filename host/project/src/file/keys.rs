@@ -17,6 +17,8 @@ pub struct Keys {
     pub name: String,
     /// The addresses of the cluster to which `telegraft deploy` goes.
     pub hosts: Vec<Spanned<String>>,
+    /// The profile of that cluster, instead of `hosts`. The path begins in the project's folder.
+    pub profile: Option<Spanned<PathBuf>>,
     pub domains: Vec<Spanned<String>>,
     /// By name or prefix.
     pub machines: Table<Machines>,

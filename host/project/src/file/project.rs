@@ -21,6 +21,9 @@ pub const DEV: &str = "dev";
 
 const FILE_NAME: &str = "telegraft.toml";
 
+/// The keys that name a cluster, of which a table has at most one.
+const CLUSTER_KEYS: [&str; 2] = ["hosts", "profile"];
+
 /// A mistake in a project's file.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
@@ -105,6 +108,11 @@ impl ProjectFile {
         };
         let keys_of = |table| -> Result<Keys, FileError> {
             let mut keys = Keys::deserialize(toml::Deserializer::from(table)).map_err(wrong)?;
+            if let Some(profile) = &keys.profile
+                && !keys.hosts.is_empty()
+            {
+                return Err(self.error(profile.span(), "`hosts` and `profile` both name a cluster: remove one"));
+            }
             if is_module && keys.machines.is_empty() {
                 let module = Some(Spanned::new(0..0, PathBuf::from(".")));
                 keys.machines
@@ -123,7 +131,7 @@ impl ProjectFile {
         for (name, values) in &environments {
             let mut merged = table.clone();
             match values.get_ref() {
-                DeValue::Table(values) if !values.contains_key("name") => merge(merged.get_mut(), values),
+                DeValue::Table(values) if !values.contains_key("name") => merge_environment(merged.get_mut(), values),
                 _ => {
                     return Err(
                         self.error(name.span(), "an environment is a table with any keys of the file but `name`")
@@ -200,6 +208,17 @@ impl ProjectFile {
         }
         all
     }
+}
+
+/// Puts an environment's values into the top level. An environment that names its cluster inherits nothing of another
+/// one.
+fn merge_environment<'t>(top_level: &mut DeTable<'t>, values: &DeTable<'t>) {
+    if CLUSTER_KEYS.iter().any(|key| values.contains_key(*key)) {
+        for key in CLUSTER_KEYS {
+            top_level.remove(key);
+        }
+    }
+    merge(top_level, values);
 }
 
 /// Puts an environment's values into a table. Tables are merged, and anything else is replaced.

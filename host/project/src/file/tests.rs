@@ -186,3 +186,21 @@ fn dev_has_a_folder_in_place_of_the_bucket_and_needs_no_secret_for_it() {
         assert!(file(&files.replace(old, new), None).is_err_and(|error| error.why.contains(why)), "{why}");
     }
 }
+
+#[test]
+fn an_environment_names_its_cluster_in_one_way() {
+    let live = file("[environments.live]\nprofile = 'live.toml'", Some("live")).unwrap();
+    assert!(live.hosts.is_empty() && live.profile.is_some());
+
+    let text = "name = 'shop'\nprofile = 'live.toml'\nenvironments.test.hosts = ['test:7400']";
+    let test = ProjectFile::parse(".".into(), text.to_owned(), Some("test"), &RULES).unwrap();
+    assert!(test.hosts.len() == 1 && test.profile.is_none());
+
+    let both = file("[environments.live]\nhosts = ['a:1']\nprofile = 'live.toml'", None).err().unwrap();
+    assert!(both.why.contains("both name a cluster"), "{both}");
+}
+
+#[test]
+fn a_profile_is_no_part_of_the_manifest() {
+    assert_eq!(wanted("[environments.dev]\nprofile = 'live.toml'", false).manifest, wanted("", false).manifest);
+}

@@ -22,7 +22,7 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 
 use crate::{
     failure::{Failure, FailureKind, PORT_MAY_BE_FULL, wrong_port},
-    secure, token,
+    profile, secure, token,
 };
 
 /// How long to wait for one address before the next one is tried.
@@ -204,7 +204,12 @@ impl Connection {
             return Ok(connection);
         }
         let mut message = format!("cannot reach any host: {}", failures.join("; "));
-        if !has_tls_advice {
+        if !has_tls_advice && let Some(file) = profile::current() {
+            message.push_str(&format!(
+                "\n  what to do: start a host that is down, or name another one with --host ADDR. The profile in use is {}",
+                file.path.display()
+            ));
+        } else if !has_tls_advice {
             message.push_str(match addresses {
                 [only] if only == DEFAULT_HOST => {
                     "\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR or TELEGRAFT_HOST"

@@ -12,7 +12,7 @@ pub use crate::error_details::{code_name, was_rejected};
 use crate::{
     advice::for_machine,
     error_details::{Cause, ErrorDetails, Reason, Refusal, WriteEffect},
-    older_hosts,
+    older_hosts, profile,
     safe_text::{marked_lines, one_line},
     streams::stderr_line,
 };
@@ -390,6 +390,9 @@ fn advice_for_refusal(code: Code, refusal: &Refusal, is_safe_to_repeat: bool) ->
         ),
         // The message says what to do.
         Reason::DiskFull | Reason::ClockOff if is_safe_to_repeat => None,
+        Reason::Unauthenticated if profile::current().is_some() => {
+            Some("put a valid token into `token` of the profile, or name its file with --token-file")
+        }
         Reason::Unauthenticated => {
             Some("put a valid token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
         }

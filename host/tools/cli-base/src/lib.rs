@@ -6,6 +6,7 @@
 //! | [`failure`], [`error_details`], [`advice`] | its failures, and its exit code |
 //! | [`older_hosts`] | the facts that hosts of earlier releases send only as text |
 //! | [`files`], [`signals`] | its files, and the signals that end it |
+//! | [`cluster_options`], [`profile`] | which cluster it calls, and with which credentials |
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
 //! | `core_modules` | the component of a file that has a core Wasm module |
@@ -17,6 +18,7 @@
 pub mod advice;
 pub mod cert_folder;
 pub mod cluster;
+pub mod cluster_options;
 pub mod connect;
 mod core_modules;
 pub mod descriptors;
@@ -30,6 +32,7 @@ pub mod modules;
 pub mod older_hosts;
 pub mod operation;
 pub mod output;
+pub mod profile;
 pub mod safe_text;
 pub mod secure;
 pub mod signals;

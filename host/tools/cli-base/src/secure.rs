@@ -1,5 +1,5 @@
-//! TLS from the command line to hosts: its flags, and advice when it fails. A process calls one cluster, so all of its
-//! connections share one configuration.
+//! TLS from the command line to hosts: its configuration, and advice when it fails. A process calls one cluster, so
+//! all of its connections share one configuration.
 
 use std::{
     net::SocketAddr,
@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
 use telegraft_config::tls::{
     credentials,
@@ -22,6 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::{
     failure::{Failure, USE_CLIENT_PORT},
     output::quoted,
+    profile,
 };
 
 /// Time limit for connecting if the caller has none.
@@ -37,39 +37,44 @@ static IS_PUBLIC: OnceLock<()> = OnceLock::new();
 /// certificate of the cluster's public name, so a caller without the cluster's own CA can verify any of them by this
 /// name.
 static VERIFIED_NAME: OnceLock<String> = OnceLock::new();
+/// What the configuration was made from. Unset if it trusts the system's CAs, or if there is none.
+static SOURCES: OnceLock<TlsSources> = OnceLock::new();
 
-/// The files with which the command line uses TLS.
-#[derive(Args, Clone, Debug, Default)]
-pub struct TlsFlags {
-    /// Connect with TLS, and trust the CAs in this file [default for an https:// address: the system's CAs]
-    #[arg(long = "ca", global = true, value_name = "FILE", env = "TELEGRAFT_CA")]
-    tls_ca: Option<String>,
-    /// Client certificate to present to hosts; needs --key and --ca
-    #[arg(long = "cert", global = true, value_name = "FILE", env = "TELEGRAFT_CERT")]
-    tls_cert: Option<String>,
-    /// Private key of the client certificate
-    #[arg(long = "key", global = true, value_name = "FILE", env = "TELEGRAFT_KEY")]
-    tls_key: Option<String>,
+/// The CAs and the client certificate that this process uses.
+#[derive(Clone, Debug)]
+pub struct TlsSources {
+    /// The text of the CAs, in PEM format.
+    pub ca: String,
+    /// The client's certificate.
+    pub cert_file: Option<PathBuf>,
+    /// The certificate's private key.
+    pub key_file: Option<PathBuf>,
 }
 
-impl TlsFlags {
-    /// Makes all connections of this process use TLS, if the flags ask for it. An empty value counts as none.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a flag is missing, or if a file cannot be used.
-    pub fn apply(&self) -> Result<(), Failure> {
-        let path = |flag: &Option<String>| flag.as_ref().filter(|path| !path.is_empty()).map(PathBuf::from);
-        match (path(&self.tls_ca), path(&self.tls_cert), path(&self.tls_key)) {
-            (None, None, None) => Ok(()),
-            (Some(ca), None, None) => trust(&ca, None),
-            (Some(ca), Some(cert), Some(key)) => trust(&ca, Some((&cert, &key))),
-            (None, ..) => {
-                Err(Failure::usage("--cert and --key need --ca FILE, with the CA of the hosts' certificates"))
-            }
-            _ => Err(Failure::usage("--cert and --key must be given together")),
-        }
+/// The CAs and the client certificate in use, whether from flags, variables or a profile. `None` without TLS, and with
+/// the system's CAs.
+pub fn current() -> Option<&'static TlsSources> {
+    SOURCES.get()
+}
+
+/// Makes all connections of this process use TLS, if there is a `ca`.
+pub(crate) fn configure(ca: Option<&Pem>, cert_file: Option<&Path>, key_file: Option<&Path>) -> Result<(), Failure> {
+    match (ca, cert_file, key_file) {
+        (None, None, None) => Ok(()),
+        (Some(ca), None, None) => trust(ca, None),
+        (Some(ca), Some(cert), Some(key)) => trust(ca, Some((cert, key))),
+        (None, ..) => Err(Failure::usage("--cert and --key need --ca FILE, with the CA of the hosts' certificates")),
+        _ => Err(Failure::usage("--cert and --key must be given together")),
     }
+}
+
+/// Reads a file with certificates or a key.
+pub(crate) fn read_pem(path: &Path) -> Result<Pem, Failure> {
+    Pem::read(path).map_err(|error| tls_failure(&error))
+}
+
+fn tls_failure(error: &anyhow::Error) -> Failure {
+    Failure::usage(format!("cannot use TLS: {}", chain(&**error)))
 }
 
 /// The files of a client with a certificate.
@@ -90,7 +95,7 @@ impl ClientFiles {
     ///
     /// Fails if a file cannot be used.
     pub fn apply(&self) -> Result<(), Failure> {
-        trust(&self.ca, Some((&self.cert, &self.key)))
+        trust(&read_pem(&self.ca)?, Some((&self.cert, &self.key)))
     }
 
     /// The commands of a shell after which the command line uses these files.
@@ -100,14 +105,19 @@ impl ClientFiles {
     }
 }
 
-/// Turns on TLS with the CAs in the file `ca`. `identity` has the files of the client's certificate and of its key.
-fn trust(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
+/// Turns on TLS with the CAs in `ca`. `identity` has the files of the client's certificate and of its key.
+fn trust(ca: &Pem, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
     let load = || {
         let identity = identity.map(|(cert, key)| anyhow::Ok((Pem::read(cert)?, Pem::read(key)?))).transpose()?;
-        credentials::client_config(&Pem::read(ca)?, identity.as_ref().map(|(cert, key)| (cert, key)))
+        credentials::client_config(ca, identity.as_ref().map(|(cert, key)| (cert, key)))
     };
-    let config = load().map_err(|error| Failure::usage(format!("cannot use TLS: {}", chain(&*error))))?;
+    let config = load().map_err(|error| tls_failure(&error))?;
     CONFIG.get_or_init(|| config);
+    SOURCES.get_or_init(|| TlsSources {
+        ca: String::from_utf8_lossy(ca.bytes()).into_owned(),
+        cert_file: identity.map(|(cert, _)| cert.to_owned()),
+        key_file: identity.map(|(_, key)| key.to_owned()),
+    });
     Ok(())
 }
 
@@ -196,12 +206,26 @@ pub fn lazy_channel(endpoint: Endpoint, timeout: Duration) -> Channel {
 pub fn advice(error: &HandshakeError) -> Option<&'static str> {
     use AlertDescription::{CertificateRequired, NoApplicationProtocol};
     use CertificateError::{BadSignature, ExpiredContext, NotValidForNameContext, NotValidYetContext, UnknownIssuer};
+    let has_profile = profile::current().is_some();
     Some(match error {
         HandshakeError::Plaintext | HandshakeError::Closed if is_public() => {
             "if this cluster is meant to run without TLS, leave out https://"
         }
         HandshakeError::Untrusted(UnknownIssuer | BadSignature) if is_public() => {
             "use a name that has a public certificate, or give the cluster's client-ca.pem with --ca FILE"
+        }
+        HandshakeError::Plaintext | HandshakeError::Closed if has_profile => {
+            "check that this host is of the profile's cluster; for another one, leave out --profile and TELEGRAFT_PROFILE"
+        }
+        HandshakeError::Untrusted(UnknownIssuer | BadSignature) if has_profile => {
+            "check that this is the client port (by default 7400), and that the profile and its CA are of this cluster"
+        }
+        HandshakeError::Untrusted(NotValidForNameContext { .. }) if has_profile => {
+            "use one of these in `hosts` of the profile or in --host, or give the host a certificate for this address"
+        }
+        HandshakeError::Refused(NoApplicationProtocol) => USE_CLIENT_PORT,
+        HandshakeError::Refused(_) if has_profile => {
+            "name a valid client certificate of this cluster with `cert_file` and `key_file` in the profile"
         }
         HandshakeError::Plaintext | HandshakeError::Closed => {
             "if this cluster is meant to run without TLS, leave out --ca and TELEGRAFT_CA"
@@ -216,7 +240,6 @@ pub fn advice(error: &HandshakeError) -> Option<&'static str> {
             "check this computer's clock, or replace the host's certificate"
         }
         HandshakeError::Refused(CertificateRequired) => "give one with --cert FILE --key FILE",
-        HandshakeError::Refused(NoApplicationProtocol) => USE_CLIENT_PORT,
         HandshakeError::Refused(_) => "give a valid client certificate of this cluster with --cert and --key",
         _ => return None,
     })

@@ -1,5 +1,5 @@
-//! The token that this process sends with its calls. It comes from a file or a variable, and never from the command
-//! line, which other users of the computer can see.
+//! The token that this process sends with its calls. It comes from a profile, a file or a variable, and never from the
+//! command line, which other users of the computer can see.
 
 use std::{
     fs::File,
@@ -16,7 +16,7 @@ use tonic::{Request, metadata::AsciiMetadataValue};
 use crate::{failure::Failure, output::quoted};
 
 /// The variable with the token.
-const VARIABLE: &str = "TELEGRAFT_TOKEN";
+pub(crate) const VARIABLE: &str = "TELEGRAFT_TOKEN";
 
 /// The value of the metadata `authorization`.
 static AUTHORIZATION: OnceLock<AsciiMetadataValue> = OnceLock::new();
@@ -49,7 +49,7 @@ pub fn become_test_user(user: &str) -> Result<(), Failure> {
 }
 
 /// Makes `text` the token of this process, unless it has one already. `source` says in an error where the text is from.
-fn set(source: &str, text: &str) -> Result<(), Failure> {
+pub(crate) fn set(source: &str, text: &str) -> Result<(), Failure> {
     let token =
         Some(text.trim()).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()));
     let value = token.and_then(|token| format!("Bearer {token}").parse::<AsciiMetadataValue>().ok());

@@ -29,16 +29,15 @@ mod sql_write;
 mod uploaded_files;
 mod webhook;
 
-use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
+use std::{ffi::OsString, future::Future, process::ExitCode, time::Duration};
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use telegraft_cli_base::{
-    connect::{self, Target, Timeout},
+    cluster_options::{ClusterOptions, CommandCluster},
+    connect::{Target, Timeout},
     failure::{Failure, FailureKind},
     output::Output,
-    secure,
     streams::{check_stdout, keep_stderr_for_json, stdout_error},
-    token,
 };
 use telegraft_config::settings::parse_duration;
 use telegraft_wasm::CompilerProcess;
@@ -88,10 +87,8 @@ pub struct Cli {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 struct Global {
-    /// A host's client address; may be given several times, or with commas: if one does not answer, the next is
-    /// tried [default: 127.0.0.1:7400] [env: TELEGRAFT_HOST]
-    #[arg(long = "host", global = true, value_name = "ADDR")]
-    hosts_to_try: Vec<String>,
+    #[command(flatten)]
+    cluster: ClusterOptions,
     /// Name of the machine that the command is about; many commands also take 'PREFIX*' or '*' [default: main]
     #[arg(long, global = true, value_name = "NAME", default_value = "", hide_default_value = true)]
     machine: String,
@@ -101,22 +98,28 @@ struct Global {
     /// How long to wait for a reply [default: 5s; longer for sql, and where modules are uploaded, compiled or removed]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    #[command(flatten)]
-    tls: secure::TlsFlags,
-    /// File with the token or JWT to send [default: the content of the variable TELEGRAFT_TOKEN]
-    #[arg(long, global = true, value_name = "FILE", env = "TELEGRAFT_TOKEN_FILE")]
-    token_file: Option<PathBuf>,
-    /// Call as a test user of `telegraft dev`, perhaps with further roles
-    #[arg(long = "as", global = true, value_name = "NAME[:ROLE,ROLE]")]
-    test_user: Option<String>,
 }
 
 impl Global {
-    /// Checks the options of a command that calls hosts, and loads the files that they name.
-    fn prepare(&self, matches: &ArgMatches) -> Result<(), Failure> {
+    /// Checks the options of a command that calls hosts, loads the files that they name, and returns the addresses to
+    /// try. Other commands get none, and so work whatever cluster the shell is set up for.
+    fn prepare(&self, command: &Command, matches: &ArgMatches) -> Result<Vec<String>, Failure> {
+        if !command.has_target() {
+            return Ok(Vec::new());
+        }
         many::commands::check_prefix(matches)?;
-        self.tls.apply()?;
-        self.test_user.as_deref().map_or_else(|| token::load(self.token_file.as_deref()), token::become_test_user)
+        let (words, arguments) = many::commands::command_of(matches);
+        let needs_no_cluster = matches!(
+            words[..],
+            ["module", "new" | "build" | "update" | "example" | "sign" | "test" | "inspect"] | ["signer", "keygen"]
+        );
+        // `deploy` applies the options itself, because the project's file has a say.
+        if needs_no_cluster || matches!(command, Command::Deploy(_)) {
+            return Ok(Vec::new());
+        }
+        let listed = arguments.try_get_many::<String>("hosts").ok().flatten();
+        let further_hosts = listed.into_iter().flatten().cloned().collect();
+        self.cluster.apply(&CommandCluster { further_hosts, ..CommandCluster::default() })
     }
 }
 
@@ -281,7 +284,7 @@ Examples:
 }
 
 impl Command {
-    /// Whether the command may call the hosts that `--host` names.
+    /// Whether the command may call the hosts that `--host` or a profile names.
     fn has_target(&self) -> bool {
         match self {
             Self::Serve(_) | Self::Dev(_) | Self::Certs(_) | Self::Config(_) | Self::CompileModule => false,
@@ -306,14 +309,11 @@ pub fn run(version: &'static str) -> ExitCode {
         keep_stderr_for_json();
         telegraft_object_store::silence_retry_reports();
     }
-    if command.has_target()
-        && let Err(failure) = global.prepare(&matches)
-    {
-        return failure.report(output.json);
-    }
-    let Global { hosts_to_try, timeout, machine, .. } = global;
-    let variable = std::env::var_os(connect::HOST_VARIABLE).unwrap_or_default();
-    let hosts = connect::hosts_to_try(hosts_to_try, &variable.to_string_lossy());
+    let hosts = match global.prepare(&command, &matches) {
+        Ok(hosts) => hosts,
+        Err(failure) => return failure.report(output.json),
+    };
+    let Global { cluster: cluster_options, timeout, machine, .. } = global;
     let timeout = Timeout(timeout);
     let target = &default_machine::apply_default(Target { hosts, timeout, machine }, &matches);
     let result = match &command {
@@ -322,7 +322,7 @@ pub fn run(version: &'static str) -> ExitCode {
         Command::Certs(command) => certs::run(command, output),
         Command::Dev(args) => block_on(dev::run(args, timeout, output)),
         Command::New(args) => project::new(args, output),
-        Command::Deploy(args) => block_on(project::deploy(target, matches.contains_id("hosts_to_try"), args, output)),
+        Command::Deploy(args) => block_on(project::deploy(target, &cluster_options, args, output)),
         Command::Status(args) => block_on(status::run(target, args, output)),
         Command::Top(args) => block_on(top::run(target, args, output)),
         Command::Logs(args) => block_on(logs::run(target, args, output)),
@@ -463,7 +463,7 @@ mod tests {
     #[test]
     fn global_flags_may_be_anywhere() {
         let cli = parse("telegraft status --host a:1 --host b:2 --timeout 150ms --json").unwrap();
-        assert_eq!(cli.global.hosts_to_try, ["a:1", "b:2"]);
+        assert_eq!(cli.global.cluster.hosts_to_try, ["a:1", "b:2"]);
         assert_eq!(cli.global.timeout, Some(Duration::from_millis(150)));
         assert!(cli.global.json);
     }
@@ -534,7 +534,7 @@ mod tests {
             "sql -",
             "sql SELECT --at-index 7",
         ] {
-            let cli = parse(&format!("telegraft {line} --json --timeout 1s --host a:1"))
+            let cli = parse(&format!("telegraft {line} --json --timeout 1s --host a:1 --profile p.toml"))
                 .unwrap_or_else(|e| panic!("{line}: {e}"));
             assert!(cli.global.json, "{line}");
         }

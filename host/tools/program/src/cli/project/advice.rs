@@ -1,5 +1,5 @@
 //! Keeps the commands that `deploy` advises in the cluster that the project's file names. Only `deploy` reads the
-//! file's `hosts`, so any other command needs `--host` to reach the same cluster.
+//! file's `hosts` and `profile`, so any other command needs `--host` or `--profile` to reach the same cluster.
 
 use std::path::Path;
 
@@ -17,9 +17,12 @@ pub struct ClusterFlags {
 impl ClusterFlags {
     /// For the hosts that the file has in an environment.
     pub fn new(hosts: &[String], environment: Option<&str>) -> Self {
-        let flag = |name: &str, value: &str| format!(" --{name} {}", quoted(Path::new(value)));
-        let of_deploy = environment.map(|name| flag("env", name)).unwrap_or_default();
-        Self { of_deploy, of_others: flag("host", &hosts.join(",")) }
+        Self { of_deploy: environment_flag(environment), of_others: flag("host", Path::new(&hosts.join(","))) }
+    }
+
+    /// For the profile that the file has in an environment.
+    pub fn for_profile(profile: &Path, environment: Option<&str>) -> Self {
+        Self { of_deploy: environment_flag(environment), of_others: flag("profile", profile) }
     }
 
     /// Adds the flags to each command between backticks in `text`, which would otherwise go to another cluster. Advice
@@ -29,12 +32,24 @@ impl ClusterFlags {
             return text.to_owned();
         }
         let text = text.replace("or TELEGRAFT_HOST", "or `hosts` in telegraft.toml");
+        // A command that names its own host still needs the profile's credentials.
+        let has_only_hosts = self.of_others.starts_with(" --host");
         with_flags(&text, |command| match command.split(' ').next() {
-            name if name == Some("dev") || command.contains("--host") => "",
+            Some("dev") => "",
+            _ if has_only_hosts && command.contains("--host") => "",
             Some("deploy") => self.of_deploy.as_str(),
             _ => self.of_others.as_str(),
         })
     }
+}
+
+/// A flag with its value, and a space before it.
+fn flag(name: &str, value: &Path) -> String {
+    format!(" --{name} {}", quoted(value))
+}
+
+fn environment_flag(environment: Option<&str>) -> String {
+    environment.map(|name| flag("env", Path::new(name))).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -49,6 +64,15 @@ mod tests {
             "`telegraft deploy --revision 3 --env staging` or `telegraft module rollback --machine a --host a:1,b:2`"
         );
         assert_eq!(ClusterFlags::default().add_to(text), text);
+    }
+
+    #[test]
+    fn advice_names_the_profile_of_its_environment() {
+        let text = "`telegraft deploy --status` or `telegraft status --host a:1`";
+        assert_eq!(
+            ClusterFlags::for_profile(Path::new("live/profile.toml"), Some("live")).add_to(text),
+            "`telegraft deploy --status --env live` or `telegraft status --host a:1 --profile live/profile.toml`"
+        );
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Reads a project's `telegraft.toml`, and makes the checks of it that need other files. `telegraft_project::file` has
 //! its rules.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
@@ -79,6 +79,17 @@ pub fn hosts(file: &ProjectFile) -> Result<Vec<String>, Failure> {
             .map_err(|why| file_error_failure(file.error(host.span(), why)))
     };
     file.hosts.iter().map(checked).collect()
+}
+
+/// The path of the profile that the file names. It must exist: any other cluster would be the wrong one.
+pub fn profile(file: &ProjectFile) -> Result<Option<PathBuf>, Failure> {
+    let Some(profile) = &file.profile else { return Ok(None) };
+    let path = file.folder.join(profile.get_ref());
+    if !path.exists() {
+        let why = format!("{} does not exist: put your profile there, or name it with --profile FILE", path.display());
+        return Err(file_error_failure(file.error(profile.span(), why)));
+    }
+    Ok(Some(path))
 }
 
 /// What a deployment submits, with the variables of this process.

@@ -28,6 +28,7 @@ use clap::{Args, ValueEnum};
 use serde_json::json;
 use telegraft_author::{Manifest, service};
 use telegraft_cli_base::{
+    cluster_options::{ClusterOptions, CommandCluster},
     connect::Target,
     failure::Failure,
     output::{Output, counted, quoted},
@@ -158,9 +159,13 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Deploys a project. `has_host_flag` says whether the hosts of `target` are from `--host`, which comes before those of
-/// the file.
-pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, output: Output) -> Result<(), Failure> {
+/// Deploys a project. `target` has no hosts yet: the `options` and the project's file choose them.
+pub async fn deploy(
+    target: &Target,
+    options: &ClusterOptions,
+    args: &DeployArgs,
+    output: Output,
+) -> Result<(), Failure> {
     if !target.machine.is_empty() {
         return Err(Failure::usage("telegraft.toml names the machines of a deployment: leave --machine out"));
     }
@@ -171,12 +176,13 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     if args.environment.is_none() && !output.json {
         note_environments(&file);
     }
-    let mut target = target.clone();
-    let mut flags = ClusterFlags::default();
-    if !has_host_flag && !file.hosts.is_empty() {
-        target.hosts = file::hosts(&file)?;
-        flags = ClusterFlags::new(&target.hosts, args.environment.as_deref());
-    }
+    let named_cluster = cluster_of(&file, options)?;
+    let target = Target { hosts: options.apply(&named_cluster)?, ..target.clone() };
+    let flags = match &named_cluster.project_profile {
+        Some(profile) => ClusterFlags::for_profile(profile, args.environment.as_deref()),
+        None if named_cluster.project_hosts.is_empty() => ClusterFlags::default(),
+        None => ClusterFlags::new(&target.hosts, args.environment.as_deref()),
+    };
     let with_cluster_flags = |failure: Failure| Failure { message: flags.add_to(&failure.message), ..failure };
     // The cluster is checked before the build, which may take minutes.
     let level =
@@ -230,6 +236,18 @@ pub async fn deploy(target: &Target, has_host_flag: bool, args: &DeployArgs, out
     let (submitted, steps) =
         submit_and_follow(&target, request, files, has_revisions, &flags, output).await.map_err(with_cluster_flags)?;
     report(&file.name, args, &submitted, steps, output)
+}
+
+/// The cluster that the project's file names, as far as no flag overrides it.
+fn cluster_of(file: &ProjectFile, options: &ClusterOptions) -> Result<CommandCluster, Failure> {
+    let mut cluster = CommandCluster::default();
+    if !options.has_profile_flag() {
+        cluster.project_profile = file::profile(file)?;
+        if options.hosts_to_try.is_empty() {
+            cluster.project_hosts = file::hosts(file)?;
+        }
+    }
+    Ok(cluster)
 }
 
 /// Refuses the flags that the cluster's feature level lacks. An older host would ignore some of them.
