@@ -24,6 +24,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/socket.proto",
             "telegraft/v1/projects.proto",
             "telegraft/v1/streams.proto",
+            "telegraft/v1/configuration.proto",
         ],
     ),
     (

@@ -11,7 +11,7 @@ use telegraft_proto::internal::{
 use crate::{
     access::kind_name,
     audit::{AUDIT_OUTCOME_DONE, AuditEvent, actor_name},
-    deployments,
+    configuration_changes, deployments,
     features::ClusterFeature,
     healing, restoration, restore_commands, resumption, rollouts, rotation, rules,
     state::State,
@@ -38,15 +38,12 @@ pub(crate) fn record_command(
         // log.
         Some(Body::EndLogins(_)) if base_record.actor.is_none() => {}
         Some(Body::FollowPlan(plan)) => {
-            for AuditEvent { action, target, detail } in healing::describe(before, state, plan) {
-                state.audit.append(AuditRecord {
-                    action,
-                    target,
-                    detail,
-                    outcome: AUDIT_OUTCOME_DONE.to_owned(),
-                    ..base_record.clone()
-                });
-            }
+            let events = healing::describe(before, state, plan);
+            append_events(state, events, &base_record);
+        }
+        Some(Body::ChangeConfiguration(_)) => {
+            let events = configuration_changes::describe(before, state);
+            append_events(state, events, &base_record);
         }
         Some(body) => {
             if let Some(AuditEvent { action, target, detail }) = describe(before, state, body, reply) {
@@ -65,6 +62,14 @@ pub(crate) fn record_command(
             }
         }
         None => {}
+    }
+}
+
+/// Appends one record for each event, with the actor and the time of `base_record`.
+fn append_events(state: &mut State, events: impl IntoIterator<Item = AuditEvent>, base_record: &AuditRecord) {
+    for AuditEvent { action, target, detail } in events {
+        let outcome = AUDIT_OUTCOME_DONE.to_owned();
+        state.audit.append(AuditRecord { action, target, detail, outcome, ..base_record.clone() });
     }
 }
 
@@ -151,6 +156,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::ReportRollout(report) => return rollouts::describe(before, after, report.number),
         Body::StoreModule(_)
         | Body::FollowPlan(_)
+        | Body::ChangeConfiguration(_)
         | Body::NoteUpload(_)
         | Body::RemoveModule(_)
         | Body::ReportWebhooks(_)

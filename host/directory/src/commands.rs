@@ -12,7 +12,7 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    cluster_modules, deployments,
+    cluster_modules, configuration_changes, deployments,
     features::ClusterFeature,
     former_names, healing, holds,
     machine_names::{NAME_BYTES_MAX, machine_name_mistake},
@@ -93,6 +93,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::RestoreRecords(records) => Ok(restoration::restore(state, records)),
         Body::BeginRestore(begin) => restore_commands::begin(state, begin, command.actor),
         Body::EndRestore(end) => restore_commands::end(state, &end),
+        Body::ChangeConfiguration(change) => configuration_changes::change(state, &change),
         Body::SetHold(set) => Ok(holds::set(state, set)),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
         Body::ChangeWebhook(change) => webhooks::change(state, change),

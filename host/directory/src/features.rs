@@ -123,6 +123,8 @@ pub enum ClusterFeature {
     Wasi,
     /// A write can carry the time of its first attempt.
     FirstAttempts,
+    /// The cluster stores keys of the hosts' configuration.
+    StoredConfiguration,
 }
 
 impl ClusterFeature {
@@ -181,7 +183,8 @@ impl ClusterFeature {
             | Self::RecordedRestores
             | Self::GeneralServices
             | Self::Wasi
-            | Self::FirstAttempts => 13,
+            | Self::FirstAttempts
+            | Self::StoredConfiguration => 13,
         }
     }
 

@@ -12,7 +12,11 @@ use crate::{
 /// Sets whether new machines are held. With `holds_all`, also holds all existing machines.
 pub(crate) fn set(state: &mut State, SetHold { holds_new_machines, holds_all }: SetHold) -> Bytes {
     state.holds_new_machines = holds_new_machines;
+    if !holds_new_machines {
+        state.hold_backup_folder(false);
+    }
     if holds_all {
+        state.hold_backup_folder(true);
         // The hosts that this copy has lost may have kept its level too low for holds, but none of them comes back.
         state.raise_level(ClusterFeature::Holds.level());
         for machine in state.machines.clone().values().filter(|machine| machine.group != DIRECTORY_GROUP) {

@@ -17,6 +17,7 @@
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates and machines, custom roles, and signers |
 //! | `rules` | destinations, secrets and the settings of prefixes |
+//! | `configuration`, `configuration_changes` | the keys of the hosts' configuration that the cluster stores; how they change |
 //! | `confirmation` | that access records and rules grant access only after a majority has confirmed them |
 //! | `projects` | what deployments own, and their routes and pages |
 //! | `revisions`, `deployments` | which revisions are kept; how the deployment of one begins and ends |
@@ -60,6 +61,8 @@ mod certificates;
 mod checksum;
 mod cluster_modules;
 mod commands;
+mod configuration;
+mod configuration_changes;
 mod confirmation;
 mod deployments;
 mod features;
@@ -104,6 +107,7 @@ pub use audit::{AUDIT_OUTCOME_DONE, AUDIT_RECORDS_MAX, AuditLog};
 pub use audit_events::limits_detail;
 pub use cluster_modules::{check_prefix, prefix_covers};
 pub use commands::REPLICAS_DEFAULT;
+pub use configuration::{ACCESS_REQUIRED_KEY, BACKUP_FOLDER_KEY, StoredConfiguration};
 pub use confirmation::{Confirmation, RecordsVersion, SubscriptionPermissions};
 pub use deployments::OWED_REASON_BYTES_MAX;
 pub use features::{ClusterFeature, FEATURE_LEVEL};

@@ -238,6 +238,7 @@ impl Directory {
                 lost_hosts: next.lost_hosts.iter().copied().collect(),
                 owed_hosts: next.owed_hosts.iter().copied().collect(),
                 unfinished_restores: next.unfinished_restores.all().cloned().collect(),
+                configuration: next.configuration.to_record(),
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);

@@ -32,6 +32,8 @@ pub const RECORDS_BYTES_MAX: u64 = 1 << 30;
 
 /// The word for a kind of record, in counts and results.
 pub const WEBHOOK: &str = "webhook";
+/// The word for a key of the stored configuration.
+pub const CONFIGURATION_KEY: &str = "configuration key";
 pub(crate) const LIMIT: &str = "default limit";
 pub(crate) const TEMPLATE: &str = "template";
 
@@ -104,6 +106,7 @@ pub fn from_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecor
         templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
         endings: state.tombstones.values().map(|ending| Ending::clone(ending)).collect(),
         revisions: saved_projects::revisions_to_back_up(state),
+        configuration: state.configuration.to_list(),
         ..ClusterRecords::default()
     }
 }
@@ -135,6 +138,7 @@ pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
                 .map(|_| LIMIT),
         )
         .chain(records.webhooks.iter().map(|_| WEBHOOK))
+        .chain(records.configuration.iter().map(|_| CONFIGURATION_KEY))
         .chain(records.templates.iter().map(|_| TEMPLATE));
     let mut counts = BTreeMap::new();
     kinds.for_each(|kind| *counts.entry(kind.to_owned()).or_default() += 1);

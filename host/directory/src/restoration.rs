@@ -9,17 +9,19 @@ use prost::Message as _;
 use telegraft_ports::Rejection;
 use telegraft_proto::{
     internal::{
-        ChangeRules, ChangeTemplate, Limits, RestoreRecords, RevisionRecord, Rule, TemplateRecord, WebhookProgress,
-        WebhookRecord,
+        ChangeRules, ChangeTemplate, Limits, RestoreRecords, RevisionRecord, Rule, Setting, TemplateRecord,
+        WebhookProgress, WebhookRecord,
     },
     v1::{Project, RestoredRecord, RestoredRecords, restored_record::Result as RestoreResult},
 };
 
 use crate::{
     access,
+    configuration::{ACCESS_REQUIRED_KEY, BACKUP_FOLDER_KEY},
+    configuration_changes,
     features::ClusterFeature,
     projects::project_of,
-    records::{LIMIT, TEMPLATE, WEBHOOK, displayed_kind},
+    records::{CONFIGURATION_KEY, LIMIT, TEMPLATE, WEBHOOK, displayed_kind},
     rules, saved_projects,
     state::State,
     templates, tombstones, webhooks,
@@ -119,6 +121,23 @@ impl Restoration<'_> {
         });
     }
 
+    /// Restores one key of the stored configuration, unless that would turn access control off.
+    fn restore_configuration_key(&mut self, saved: &Setting, is_foreign: bool) {
+        let is_same = self.state.configuration.values().get(&saved.name).map(|known| *known == saved.value);
+        if saved.name == ACCESS_REQUIRED_KEY && saved.value != "true" && is_same != Some(true) {
+            self.results.push(RestoredRecord {
+                kind: CONFIGURATION_KEY.to_owned(),
+                name: saved.name.clone(),
+                result: RestoreResult::Kept.into(),
+                reason: "no restore turns access control off".to_owned(),
+            });
+            return;
+        }
+        self.restore_record(CONFIGURATION_KEY, saved.name.clone(), is_same, |state| {
+            configuration_changes::restore(state, saved, is_foreign)
+        });
+    }
+
     /// Restores one webhook, and adds its result. The webhook is created anew, under a new id, and then moved to the
     /// `positions` that its deliveries had in the backup.
     fn restore_webhook(&mut self, webhook: WebhookRecord, positions: Vec<WebhookProgress>) {
@@ -156,10 +175,14 @@ impl Restoration<'_> {
     }
 }
 
-/// Whether a restored record lets new machines reach outside servers, which the original cluster may still be using.
+/// Whether a restored record lets the cluster reach outside servers, which the original cluster may still be using.
 fn enables_outgoing_calls(record: &RestoredRecord) -> bool {
-    matches!(record.result(), RestoreResult::Added | RestoreResult::Replaced)
-        && matches!(&*record.kind, "destination" | "secret" | WEBHOOK)
+    let names_server = match &*record.kind {
+        "destination" | "secret" | WEBHOOK => true,
+        CONFIGURATION_KEY => matches!(&*record.name, BACKUP_FOLDER_KEY | "tls.acme.url"),
+        _ => false,
+    };
+    names_server && matches!(record.result(), RestoreResult::Added | RestoreResult::Replaced)
 }
 
 /// Applies the command. The reply is a [`RestoredRecords`].
@@ -175,6 +198,7 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
         endings,
         is_foreign,
         revisions,
+        configuration,
         ..
     } = command;
 
@@ -189,6 +213,9 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
     }
     if let Some(limits) = default_limits {
         restoration.restore_default_limits(limits);
+    }
+    for saved in &configuration {
+        restoration.restore_configuration_key(saved, is_foreign);
     }
     if let Some(webhook) = webhook {
         restoration.restore_webhook(webhook, positions);

@@ -6,7 +6,7 @@ use telegraft_proto::internal::RuleKind;
 /// A kind of record in a backup.
 #[derive(Clone, Copy)]
 pub(crate) enum RecordKind {
-    /// A token, a grant, a role or a signer.
+    /// A token, a grant, a role, a signer, or a key of the stored configuration.
     Access,
     Rule(RuleKind),
     DefaultLimits,

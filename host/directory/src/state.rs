@@ -15,8 +15,8 @@ use telegraft_proto::internal::{
 use telegraft_raft::{Index, NodeId};
 
 use crate::{
-    access::AccessRecords, audit::AuditLog, features::ClusterFeature, logins::EndedLoginSet, rules::Rules,
-    unfinished_restores::UnfinishedRestores,
+    access::AccessRecords, audit::AuditLog, configuration::StoredConfiguration, features::ClusterFeature,
+    logins::EndedLoginSet, rules::Rules, unfinished_restores::UnfinishedRestores,
 };
 
 /// The number of the directory's own Raft group.
@@ -66,6 +66,8 @@ pub struct State {
     pub webhooks: OrdMap<u64, Arc<WebhookRecord>>,
     /// The limits of new machines, as far as they have been set: the other fields are 0.
     pub default_limits: Option<internal::Limits>,
+    /// The keys of the hosts' configuration that the cluster stores.
+    pub configuration: StoredConfiguration,
     /// Whether the cluster is a copy in which new machines need a release.
     pub holds_new_machines: bool,
     /// The restores of many machines that are not complete.
@@ -290,10 +292,12 @@ impl From<DirectoryState> for State {
             ended_logins,
             unfinished_restores,
             awaited_machines,
+            configuration,
         } = from;
         let mut state =
             Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
         state.unfinished_restores = UnfinishedRestores::new(unfinished_restores, awaited_machines);
+        state.configuration = configuration.unwrap_or_default().into();
         state.is_healing_paused = is_healing_paused;
         state.lost_hosts = BTreeSet::from_iter(lost_hosts);
         state.owed_hosts = BTreeSet::from_iter(owed_hosts);
@@ -340,6 +344,7 @@ impl From<&State> for DirectoryState {
             ended_logins: state.logins.records.values().map(|ended| internal::EndedLogins::clone(ended)).collect(),
             unfinished_restores: state.unfinished_restores.all().cloned().collect(),
             awaited_machines: state.unfinished_restores.awaited_machines().cloned().collect(),
+            configuration: state.configuration.to_record(),
             audit: state.audit.after(0).cloned().collect(),
             webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),
         }

@@ -132,7 +132,7 @@ impl State {
     /// Adds a tombstone, and evicts the oldest one if there are too many. Those of settings and templates are evicted
     /// first, because whoever administers a prefix can create any number of them, and must not push out those of
     /// tokens.
-    fn put_tombstone(&mut self, ending: Ending) {
+    pub(crate) fn put_tombstone(&mut self, ending: Ending) {
         self.tombstones.insert(ending.record.clone(), Arc::new(ending));
         let rank = |ending: &&Arc<Ending>| (gives_access(&ending.record), ending.index);
         if self.tombstones.len() > TOMBSTONES_MAX

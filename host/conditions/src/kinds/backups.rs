@@ -14,6 +14,7 @@ pub const KINDS: &[&Kind] = &[
     &BACKUP_COLD,
     &BACKUP_REMOVAL_REFUSED,
     &BACKUP_FORKED,
+    &BACKUP_FOLDER_HELD,
     &ARCHIVE_FAILING,
     &ARCHIVE_GAP,
     &RESTORE_INCOMPLETE,
@@ -134,4 +135,15 @@ pub const RESTORE_INCOMPLETE: Kind = Kind {
              gone, run `telegraft cluster abandon-restore`.",
     runbook: "docs/operating/backup.md#if-a-restore-does-not-finish",
     alert_after: Duration::from_mins(15),
+};
+
+/// The stored `backups.folder` is that of the cluster from which this one was restored or recovered.
+pub const BACKUP_FOLDER_HELD: Kind = Kind {
+    name: "backup_folder_held",
+    severity: Severity::Warning,
+    summary: "The cluster is a copy, and writes no backups to the original's `backups.folder` before its release.",
+    action: "If the original no longer runs, run `telegraft machine calls release --machine main`. Otherwise store \
+             another folder, or unset the key.",
+    runbook: "docs/operating/cluster-settings.md",
+    alert_after: Duration::from_hours(1),
 };

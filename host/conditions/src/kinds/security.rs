@@ -20,6 +20,8 @@ pub const KINDS: &[&Kind] = &[
     &HOST_EXPOSED,
     &CONFIGURATION_DIFFERS,
     &CONFIGURATION_CONFLICTS,
+    &CONFIGURATION_OVERRIDDEN,
+    &CONFIGURATION_UNUSABLE,
 ];
 
 /// A token is within `access.expiry_alarm` of its expiry.
@@ -160,4 +162,24 @@ pub const CONFIGURATION_CONFLICTS: Kind = Kind {
     action: "Give all hosts the same value. If you are changing it one host at a time, continue.",
     runbook: "docs/operating/cluster.md",
     alert_after: Duration::from_mins(30),
+};
+
+/// A host's own file, variables or flags have another value for a key than the cluster stores.
+pub const CONFIGURATION_OVERRIDDEN: Kind = Kind {
+    name: "configuration_overridden",
+    severity: Severity::Warning,
+    summary: "A host uses its own value of a key instead of the one that the cluster stores.",
+    action: "Remove the key from the host's own configuration and restart it, or unset the stored key.",
+    runbook: "docs/operating/cluster-settings.md",
+    alert_after: Duration::from_hours(1),
+};
+
+/// A stored key is unknown to a host's version, or its value breaks a rule together with the host's own keys.
+pub const CONFIGURATION_UNUSABLE: Kind = Kind {
+    name: "configuration_unusable",
+    severity: Severity::Error,
+    summary: "A host cannot use a value that the cluster stores, and runs without it.",
+    action: "Complete the host's own configuration, or change the value with `telegraft cluster config`.",
+    runbook: "docs/operating/cluster-settings.md",
+    alert_after: Duration::from_mins(5),
 };

@@ -8,6 +8,7 @@ use telegraft_ports::limits::{Limits, MODULE_BYTES_MAX};
 use super::{DiskSettings, ReadKind, Settings, format_duration, format_size};
 
 /// A broken rule, and the keys that it involves. The first key is the one to change.
+#[derive(PartialEq, Eq)]
 pub(super) struct Finding {
     pub keys: Vec<&'static str>,
     pub message: String,
@@ -44,8 +45,9 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     check_listeners(settings, &mut findings);
     check_hosts(settings, &mut findings);
     settings.tls.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
-    if !settings.tls.acme.domains.is_empty() && settings.secrets.key_file.as_os_str().is_empty() {
-        let message = "must be set together with tls.acme.domains: it encrypts the certificates' keys".to_owned();
+    if settings.tls.acme.is_on() && settings.secrets.key_file.as_os_str().is_empty() {
+        let other = if settings.tls.acme.domains.is_empty() { "tls.acme.url" } else { "tls.acme.domains" };
+        let message = format!("must be set together with {other}: it encrypts the certificates' keys");
         findings.push(&["secrets.key_file"], message);
     }
     check_times(settings, &mut findings);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use telegraft_directory::{GRANTS_MAX, Grant};
 
 /// Maximum number of issuers in `access.issuers`. Each call with a JWT looks through them.
-pub(super) const ISSUERS_MAX: usize = 32;
+pub const ISSUERS_MAX: usize = 32;
 /// Maximum length of an issuer's name, in bytes. It is a part of each write of its users.
 const NAME_BYTES_MAX: usize = 32;
 

@@ -69,6 +69,29 @@ pub struct LoadedSettings {
     pub warnings: Vec<String>,
 }
 
+impl From<Settings> for LoadedSettings {
+    /// Treats all values as defaults, so that those of the cluster replace them.
+    fn from(settings: Settings) -> Self {
+        Self { settings, origins: BTreeMap::new(), warnings: Vec::new() }
+    }
+}
+
+impl LoadedSettings {
+    /// Gives a key another default, in the form of a flag's value. The host's own sources and the cluster still win.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no such key, or if the value cannot be parsed.
+    pub fn set_default(&mut self, path: &str, value: &str) -> Result<(), Mistakes> {
+        let key = KEYS.iter().find(|key| key.path == path).ok_or_else(|| Mistakes(vec![unknown_key_mistake(path)]))?;
+        if self.origins.contains_key(path) {
+            return Ok(());
+        }
+        (key.set)(&mut self.settings, &Input::Text(value))
+            .map_err(|message| Mistakes(vec![Mistake { key: path.to_owned(), message }]))
+    }
+}
+
 /// A mistake in the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mistake {
@@ -235,7 +258,7 @@ fn unknown_key_mistake(path: &str) -> Mistake {
 
 /// The key or section that was probably meant: one within a small edit distance, or with the same name in another
 /// section.
-fn nearest_key(path: &str) -> Option<&'static str> {
+pub(super) fn nearest_key(path: &str) -> Option<&'static str> {
     let name = path.rsplit('.').next().unwrap_or(path);
     let sections = KEYS.iter().filter_map(|key| Some(key.path.split_once('.')?.0));
     KEYS.iter()

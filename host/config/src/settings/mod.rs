@@ -3,11 +3,12 @@
 //! has the rules for a whole configuration, `units` parses and prints durations and sizes.
 //!
 //! The sources, in order of precedence: a flag of `telegraft serve`, a `TELEGRAFT_…` variable, the
-//! TOML file, the default.
+//! TOML file, the value that the cluster has `stored`, the default. `fixed` has the settings without the storable keys.
 
 mod access;
 mod check;
 mod events;
+mod fixed;
 mod issuers;
 mod keys;
 mod load;
@@ -15,6 +16,7 @@ mod memory;
 mod outside;
 mod overload;
 mod shutdown;
+mod stored;
 mod telemetry;
 mod tls;
 mod units;
@@ -27,12 +29,14 @@ use telegraft_ports::Limits;
 
 pub use access::{AccessSettings, DEV_LOCK_FILE, TEST_USER_PREFIX, TEST_USERS_FILE};
 pub use events::EventSettings;
-pub use issuers::{IssuerSettings, UrlProtection};
+pub use fixed::{FixedRequestSettings, FixedSettings, FixedTlsSettings, UseLiveSettings};
+pub use issuers::{ISSUERS_MAX, IssuerSettings, UrlProtection};
 pub use keys::{KEYS, Key};
 pub use load::{LoadedSettings, Mistake, Mistakes, Origin, Sources, load};
 pub use outside::{DestinationSettings, SecretSettings};
 pub use overload::OverloadSettings;
 pub use shutdown::ShutdownSettings;
+pub use stored::{EffectiveSettings, storable_keys};
 pub use telemetry::{LogFormat, TelemetrySettings};
 pub use tls::{AcmeSettings, Plaintext, PortTlsSettings, PublicCertificateSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};

@@ -64,12 +64,29 @@ pub struct AcmeSettings {
     /// Time from a first attempt to the second. It doubles with each further one.
     #[serde(serialize_with = "units::serialize_duration")]
     pub retry_time: Duration,
+    /// Whether the domains of deployed projects get certificates too. This is no key: it holds if the cluster stores a
+    /// `url`. With a URL only in the hosts' files, a proxy may have the certificates of projects.
+    #[serde(skip)]
+    pub follows_projects: bool,
+}
+
+impl AcmeSettings {
+    /// Whether the cluster orders certificates.
+    pub fn is_on(&self) -> bool {
+        self.follows_projects || !self.domains.is_empty()
+    }
+
+    /// Whether a name has a form for which the cluster can order a certificate.
+    pub fn is_domain(name: &str) -> bool {
+        let is_normal = !name.ends_with('.') && name == name.to_ascii_lowercase();
+        is_normal && name.len() <= NAME_BYTES_MAX && DnsName::try_from(name).is_ok()
+    }
 }
 
 impl Default for AcmeSettings {
     fn default() -> Self {
         // With this time, the first hour has five attempts, which is as many as Let's Encrypt allows to fail.
-        Self { url: String::new(), domains: Vec::new(), retry_time: Duration::from_secs(120) }
+        Self { url: String::new(), domains: Vec::new(), retry_time: Duration::from_secs(120), follows_projects: false }
     }
 }
 
@@ -198,24 +215,20 @@ impl TlsSettings {
     fn public_mistakes(&self, client: &PortTlsSettings) -> Vec<(&'static str, String)> {
         let Self { public, acme, .. } = self;
         let mut mistakes = Vec::new();
-        if !client.is_on() && public.certs.len() + acme.domains.len() > 0 {
+        if !client.is_on() && (!public.certs.is_empty() || acme.is_on()) {
             let why = "must be set beside a public certificate: the host needs another one for its own address";
             mistakes.push(("tls.folder", why.to_owned()));
         }
         if public.certs.len() != public.keys.len() {
             mistakes.push(("tls.public.keys", "must have one file for each of tls.public.certs".to_owned()));
         }
-        if !acme.domains.is_empty() && UrlProtection::from_url(&acme.url).is_none() {
+        if acme.is_on() && UrlProtection::from_url(&acme.url).is_none() {
             mistakes.push(("tls.acme.url", "must be the https URL of a CA's ACME directory".to_owned()));
         }
         if !(1..=3_600).contains(&acme.retry_time.as_secs()) {
             mistakes.push(("tls.acme.retry_time", "must be 1s to 1h".to_owned()));
         }
-        let is_domain = |name: &str| {
-            let is_normal = !name.ends_with('.') && name == name.to_ascii_lowercase();
-            is_normal && name.len() <= NAME_BYTES_MAX && DnsName::try_from(name).is_ok()
-        };
-        if let Some(bad) = acme.domains.iter().find(|name| !is_domain(name)) {
+        if let Some(bad) = acme.domains.iter().find(|name| !AcmeSettings::is_domain(name)) {
             let rule = format!("DNS names of at most {NAME_BYTES_MAX} lowercase ASCII characters, without wildcards");
             mistakes.push(("tls.acme.domains", format!("must be {rule}, but has {bad:?}")));
         }
