@@ -1,4 +1,4 @@
-//! A small CA: creates, renews and revokes certificates with ECDSA keys (P-384).
+//! A small CA: creates, renews, cross-signs and revokes certificates with ECDSA keys (P-384).
 
 use std::{
     net::IpAddr,
@@ -14,12 +14,15 @@ use rcgen::{
 use rustls::pki_types::CertificateDer;
 use x509_parser::{extensions::GeneralName, parse_x509_certificate, parse_x509_crl};
 
-use super::pem::{CertificateInfo, Pem, format_date};
+use super::{
+    ca_key::CaKey,
+    pem::{CertificateInfo, Pem, format_date},
+};
 
-/// How long a CA is valid: ten years. No certificate outlasts its CA.
+/// How long a CA is valid: ten years. No certificate in a file outlasts its CA.
 pub const CA_LIFETIME: Duration = Duration::from_secs(3_653 * 86_400);
 /// How long before its creation a certificate is valid, for computers whose clocks are behind.
-const BACKDATING: Duration = Duration::from_secs(3_600);
+pub(crate) const BACKDATING: Duration = Duration::from_secs(3_600);
 
 /// What a certificate may be used for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,20 +51,55 @@ pub struct Authority {
     pub file: Pem,
     certificate: CertificateDer<'static>,
     facts: CertificateInfo,
-    issuer: Issuer<'static, KeyPair>,
+    issuer: Issuer<'static, CaKey>,
 }
 
-fn since_epoch(time: SystemTime) -> Duration {
+/// When a certificate is valid. Certificates drop the fractions of a second.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Validity {
+    pub(crate) from: SystemTime,
+    pub(crate) until: SystemTime,
+}
+
+impl Validity {
+    /// From shortly before now.
+    fn backdated(until: SystemTime) -> Self {
+        Self { from: UNIX_EPOCH + since_epoch(SystemTime::now()).saturating_sub(BACKDATING), until }
+    }
+}
+
+/// The whole seconds since 1970.
+pub(crate) fn since_epoch(time: SystemTime) -> Duration {
     Duration::from_secs(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
 }
 
-fn certificate_params(name: &str, addresses: &[String], expires: SystemTime) -> anyhow::Result<CertificateParams> {
+fn certificate_params(name: &str, addresses: &[String], validity: Validity) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::new(addresses)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(SystemTime::now()).saturating_sub(BACKDATING);
-    params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(expires);
+    params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(validity.from);
+    params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(validity.until);
     Ok(params)
+}
+
+fn ca_params(name: &str, validity: Validity, path_length: BasicConstraints) -> anyhow::Result<CertificateParams> {
+    let mut params = certificate_params(name, &[], validity)?;
+    params.is_ca = IsCa::Ca(path_length);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+/// Creates a key and its self-signed certificate. The name gets a random suffix.
+fn create_ca(name: &str, validity: Validity, path_length: BasicConstraints) -> anyhow::Result<IssuedCertificate> {
+    let params = ca_params(&format!("{name} {:08x}", rand::random::<u32>()), validity, path_length)?;
+    let key = KeyPair::generate()?;
+    Ok(IssuedCertificate { cert: params.self_signed(&key)?.pem(), key: key.serialize_pem(), expires: validity.until })
+}
+
+/// The default serial number follows from the key, but each certificate of a key needs its own (RFC 5280, section
+/// 4.1.2.2).
+fn random_serial_number() -> SerialNumber {
+    SerialNumber::from_slice(&rand::random::<[u8; 16]>())
 }
 
 impl Authority {
@@ -71,12 +109,13 @@ impl Authority {
     ///
     /// Fails if the system has no random numbers.
     pub fn create(name: &str) -> anyhow::Result<IssuedCertificate> {
-        let expires = SystemTime::now() + CA_LIFETIME;
-        let mut params = certificate_params(&format!("{name} {:08x}", rand::random::<u32>()), &[], expires)?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate()?;
-        Ok(IssuedCertificate { cert: params.self_signed(&key)?.pem(), key: key.serialize_pem(), expires })
+        create_ca(name, Validity::backdated(SystemTime::now() + CA_LIFETIME), BasicConstraints::Constrained(0))
+    }
+
+    /// Creates a CA that can [cross-sign](Self::cross_sign) its successor. It has no limit on the path length, because
+    /// OpenSSL and Go apply that of a trust anchor to the cross certificates below it.
+    pub(crate) fn create_for_rotation(name: &str, validity: Validity) -> anyhow::Result<IssuedCertificate> {
+        create_ca(name, validity, BasicConstraints::Unconstrained)
     }
 
     /// Opens the CA whose certificate is the first in `file`.
@@ -85,13 +124,21 @@ impl Authority {
     ///
     /// Fails if a file is damaged, if the key is not that of the certificate, or if the CA has expired.
     pub fn open(file: Pem, key: &Pem) -> anyhow::Result<Self> {
+        let authority = Self::open_at_any_time(file, key)?;
+        let path = authority.file.path.display();
+        let expires = authority.expires();
+        ensure!(expires > SystemTime::now(), "the CA {path} expired at {}", format_date(expires));
+        Ok(authority)
+    }
+
+    /// Like [`open`](Self::open), but accepts a CA that has expired.
+    pub(crate) fn open_at_any_time(file: Pem, key: &Pem) -> anyhow::Result<Self> {
         let (certificate, facts) = file.first_certificate()?;
         let path = file.path.display();
         let key_path = key.path.display();
-        let pair = KeyPair::try_from(&key.key()?).with_context(|| format!("the key {key_path} cannot be used"))?;
-        ensure!(pair.public_key_raw() == facts.public_key, "{key_path} is not the key of the CA {path}");
-        ensure!(facts.expires > SystemTime::now(), "the CA {path} expired at {}", format_date(facts.expires));
-        let issuer = Issuer::from_ca_cert_der(&certificate, pair).with_context(|| file.damaged_message())?;
+        let ca_key = CaKey::load(key.key()?).with_context(|| format!("the key {key_path} cannot be used"))?;
+        ensure!(ca_key.der_bytes() == facts.public_key, "{key_path} is not the key of the CA {path}");
+        let issuer = Issuer::from_ca_cert_der(&certificate, ca_key).with_context(|| file.damaged_message())?;
         Ok(Self { file, certificate, facts, issuer })
     }
 
@@ -107,9 +154,39 @@ impl Authority {
         usage: Usage,
         life: Duration,
     ) -> anyhow::Result<IssuedCertificate> {
+        self.issue_with_validity(name, addresses, usage, self.validity_for(life))
+    }
+
+    /// Like [`issue`](Self::issue), but the certificate may outlast this CA.
+    pub(crate) fn issue_with_validity(
+        &self,
+        name: &str,
+        addresses: &[String],
+        usage: Usage,
+        validity: Validity,
+    ) -> anyhow::Result<IssuedCertificate> {
         let key = KeyPair::generate()?;
-        let (cert, expires) = self.sign(&key, name, addresses, usage, life)?;
-        Ok(IssuedCertificate { cert, key: key.serialize_pem(), expires })
+        let cert = self.sign(&key, name, addresses, usage, validity)?;
+        Ok(IssuedCertificate { cert, key: key.serialize_pem(), expires: validity.until })
+    }
+
+    /// Signs the name and the key of a CA from [`create_for_rotation`](Self::create_for_rotation). With the result,
+    /// whoever trusts this CA can verify what the successor signs.
+    pub(crate) fn cross_sign(&self, successor: &Self) -> anyhow::Result<String> {
+        let facts = &successor.facts;
+        let name = facts.name.as_deref().context("the new CA has no common name")?;
+        let validity = Validity { from: facts.valid_from, until: facts.expires };
+        // These parameters give the same subject and key identifier as the successor's own certificate has. Verifiers
+        // find an issuer by both.
+        let mut params = ca_params(name, validity, BasicConstraints::Unconstrained)?;
+        params.serial_number = Some(random_serial_number());
+        params.use_authority_key_identifier_extension = true;
+        Ok(params.signed_by(successor.issuer.key(), &self.issuer)?.pem())
+    }
+
+    /// The validity of a certificate that is to last for `life` from now, but not longer than this CA.
+    fn validity_for(&self, life: Duration) -> Validity {
+        Validity::backdated((SystemTime::now() + life.min(CA_LIFETIME)).min(self.facts.expires))
     }
 
     /// Creates a certificate with the key, the name and the addresses of `old`, which may have expired. Returns it in
@@ -129,23 +206,23 @@ impl Authority {
         let names = old.subject_alternative_name()?.into_iter().flat_map(|names| &names.value.general_names);
         let addresses: Option<Vec<String>> = names.map(address_text).collect();
         let addresses = addresses.context("it has a name that is neither a DNS name nor an IP address")?;
-        self.sign(&SubjectPublicKeyInfo::from_der(old.public_key().raw)?, &name, &addresses, usage, life)
+        let key = SubjectPublicKeyInfo::from_der(old.public_key().raw)?;
+        let validity = self.validity_for(life);
+        Ok((self.sign(&key, &name, &addresses, usage, validity)?, validity.until))
     }
 
-    /// Signs a certificate for `key`. Returns it in PEM format, and when it expires, which is never after this CA does.
+    /// Signs a certificate for `key`. Returns it in PEM format.
     fn sign(
         &self,
         key: &impl PublicKeyData,
         name: &str,
         addresses: &[String],
         usage: Usage,
-        life: Duration,
-    ) -> anyhow::Result<(String, SystemTime)> {
+        validity: Validity,
+    ) -> anyhow::Result<String> {
         use ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
-        let expires = (SystemTime::now() + life.min(CA_LIFETIME)).min(self.facts.expires);
-        let mut params = certificate_params(name, addresses, expires)?;
-        // The default follows from the key, but a renewed certificate needs its own (RFC 5280, section 4.1.2.2).
-        params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+        let mut params = certificate_params(name, addresses, validity)?;
+        params.serial_number = Some(random_serial_number());
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -154,7 +231,7 @@ impl Authority {
             Usage::Client => vec![ClientAuth],
             Usage::Peer => vec![ServerAuth, ClientAuth],
         };
-        Ok((params.signed_by(key, &self.issuer)?.pem(), expires))
+        Ok(params.signed_by(key, &self.issuer)?.pem())
     }
 
     /// When this CA expires.
@@ -241,6 +318,17 @@ fn address_text(name: &GeneralName<'_>) -> Option<String> {
         }
         _ => None,
     }
+}
+
+/// The certificates and the revocation lists of a file, without its keys and comments. Such texts can be joined.
+///
+/// # Errors
+///
+/// Fails if the file has no certificate, or is damaged.
+pub fn public_blocks(file: &Pem) -> anyhow::Result<String> {
+    let mut text: String = file.certificates()?.iter().map(|one| encode_pem_block("CERTIFICATE", one)).collect();
+    text.extend(file.revocation_lists()?.iter().map(|list| encode_pem_block("X509 CRL", list)));
+    Ok(text)
 }
 
 /// Encodes bytes as a block of a PEM file (RFC 7468, section 2).

@@ -236,6 +236,12 @@ pub fn acme_challenge_config(domain: &str, digest: &[u8; 32]) -> anyhow::Result<
     Ok(Arc::new(config))
 }
 
+/// The configuration of a peer port for callers that have no certificate yet.
+pub(crate) fn anonymous_peer_config(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<ServerConfig>> {
+    let no_verifier = None;
+    Ok(Arc::new(server_config(Audience::Peers, no_verifier, certificate_resolver(cert, key)?)?))
+}
+
 /// The TLS configuration of a port: the protocols for its `audience`, and no resumption of sessions. The port presents
 /// the certificate `presented`. Without a `verifier`, it asks clients for no certificate.
 fn server_config(
@@ -262,11 +268,11 @@ fn server_config(
 }
 
 #[expect(deprecated, reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile")]
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-fn configure_for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
+pub(crate) fn configure_for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
     config.alpn_protocols = vec![HTTP_2.to_vec()];
     config.resumption = Resumption::disabled();
     Arc::new(config)

@@ -7,8 +7,10 @@
 //! | `stream` | a connection with or without TLS |
 //! | `dial` | connecting with TLS, and why it fails |
 //! | `authority` | creating and revoking certificates |
+//! | `ca_key` | signing with a CA's private key |
 
 pub mod authority;
+mod ca_key;
 pub mod credentials;
 pub mod dial;
 pub mod pem;

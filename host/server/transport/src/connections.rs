@@ -13,12 +13,15 @@ use std::{
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
-use telegraft_config::settings::{MachineSettings, Settings};
+use telegraft_config::{
+    managed::HostCertificates,
+    settings::{MachineSettings, Settings},
+};
 use telegraft_server_base::admission::{bounds::Bounds, memory::Account};
 use telegraft_server_controllers::Controllers;
 
 use crate::{
-    port_tls::{self, PortTls},
+    port_tls::{self, AllPorts, PortTls},
     tls_reload::TlsReload,
 };
 
@@ -92,14 +95,49 @@ impl Ports {
     ///
     /// Fails if a file cannot be used.
     pub fn with_tls(self, settings: &Settings, controllers: &Controllers) -> anyhow::Result<Self> {
-        let all_tls = port_tls::load_all(&settings.tls)?;
+        Ok(self.install_tls(port_tls::load_all(&settings.tls, None)?, controllers))
+    }
+
+    /// Like [`with_tls`](Self::with_tls), for a host with managed certificates. Every port gets TLS, and presents the
+    /// managed certificate unless the settings name another. The peer port also trusts the cluster's peer CAs, and
+    /// accepts [enrollments](crate::listen::Remote::is_enrollment).
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be used.
+    pub fn with_managed_tls(
+        self,
+        settings: &Settings,
+        controllers: &Controllers,
+        certificates: &Arc<HostCertificates>,
+    ) -> anyhow::Result<Self> {
+        Ok(self.install_tls(port_tls::load_all(&settings.tls, Some(certificates))?, controllers))
+    }
+
+    /// Gives all ports other managed certificates at once, which may have another name and other CAs. An open
+    /// connection is closed only if its caller's CA is no longer trusted. Takes some milliseconds, and reads no file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ports were not made by [`with_managed_tls`](Self::with_managed_tls), or if a port cannot use the
+    /// certificates. Such a port keeps its old ones, and the other ports get the new ones.
+    pub fn replace_managed_certificates(&self, certificates: &Arc<HostCertificates>) -> anyhow::Result<()> {
+        let all_tls = self.all().map(|port| port.tls().cloned());
+        let results = all_tls.each_ref().map(|tls| match tls {
+            Some(tls) => tls.replace_managed(certificates, &all_tls),
+            None => Err(anyhow::anyhow!("this host was started without managed certificates")),
+        });
+        results.into_iter().collect()
+    }
+
+    fn install_tls(self, all_tls: AllPorts, controllers: &Controllers) -> Self {
         controllers.start(TlsReload(all_tls.clone()));
         for (port, tls) in self.all().into_iter().zip(all_tls) {
             if let Some(tls) = tls {
                 port.tls.get_or_init(|| tls);
             }
         }
-        Ok(self)
+        self
     }
 
     /// All ports.
@@ -183,6 +221,12 @@ impl Port {
     /// Creates the account of a new connection.
     pub fn new_account(&self) -> Arc<Account> {
         Account::new(self.bounds.clone(), self.is_for_peers())
+    }
+
+    /// Creates the account of a connection whose caller is unknown. It has a client's limits, even on the peer port.
+    pub(crate) fn new_anonymous_account(&self) -> Arc<Account> {
+        let is_peer = false;
+        Account::new(self.bounds.clone(), is_peer)
     }
 
     /// The port's TLS, if it has any.

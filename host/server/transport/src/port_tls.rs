@@ -1,4 +1,5 @@
-//! The TLS of one port: its current certificates, their reloading when the files change, and their conditions.
+//! The TLS of one port: its current certificates, their replacement when the files or the managed certificates
+//! change, and their conditions.
 
 use std::{
     path::Path,
@@ -20,16 +21,20 @@ use telegraft_conditions::{
     kinds::security::{PLAINTEXT_ACCEPTED, TLS_EXPIRED, TLS_EXPIRY_IMMINENT, TLS_RENEWAL_DUE},
 };
 use telegraft_config::{
+    managed::HostCertificates,
     settings::{Plaintext, PortTlsSettings, PublicCertificateSettings, TlsSettings, format_roughly},
     tls::{
-        credentials::{Audience, Credentials, PortFiles},
-        pem::{CertificateInfo, Pem, format_date},
+        credentials::{Audience, Credentials},
+        pem::{CertificateInfo, format_date},
     },
 };
 use telegraft_ports::chain;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::names::AcmeDomains;
+use crate::{
+    names::AcmeDomains,
+    port_sources::{OwnFiles, PortSources},
+};
 
 /// How long the files must have been the same before they are used.
 pub(crate) const FILES_SETTLING_TIME: Duration = Duration::from_millis(500);
@@ -60,9 +65,14 @@ pub struct PortTls {
     pub threads: Handle,
     expiry_alarm: Duration,
     current: ArcSwap<Credentials>,
+    /// What `current` was made from.
+    sources: ArcSwap<PortSources>,
+    /// Held while `current` and `sources` are replaced, so that a reload and a renewal do not undo each other.
+    replacement_lock: Mutex<()>,
     reloads: AtomicU64,
+    trust_changes: AtomicU64,
     /// The result of the last reading of the files, and since when each reading has had that result.
-    last_read: Mutex<Option<(Result<PortFiles, String>, Instant)>>,
+    last_read: Mutex<Option<(Result<OwnFiles, String>, Instant)>>,
     is_broken: AtomicBool,
     /// What the log has last said about expiry, and when.
     last_expiry_warning: Mutex<Option<(Vec<Expiry>, Instant)>>,
@@ -82,14 +92,15 @@ type Expiry = (SystemTime, bool);
 /// The TLS of the client port, the peer port and the HTTP port.
 pub type AllPorts = [Option<Arc<PortTls>>; 3];
 
-/// Loads the files of the ports that have TLS.
+/// Loads the files of the ports that have TLS. With `managed` certificates, all ports have it.
 ///
 /// # Errors
 ///
 /// Fails if a file cannot be used. The message names it.
-pub(crate) fn load_all(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
+pub(crate) fn load_all(settings: &TlsSettings, managed: Option<&Arc<HostCertificates>>) -> anyhow::Result<AllPorts> {
     let load = |port, audience, of_port: PortTlsSettings| {
-        let loaded = of_port.is_on().then(|| PortTls::load(port, audience, of_port, settings));
+        let has_tls = of_port.is_on() || managed.is_some();
+        let loaded = has_tls.then(|| PortTls::load(port, audience, of_port, settings, managed.cloned()));
         loaded.transpose().with_context(|| format!("the {port} port cannot use TLS"))
     };
     let [client, peer, http] = settings.ports();
@@ -117,14 +128,7 @@ fn handshake_threads() -> anyhow::Result<Handle> {
     Ok(THREADS.get_or_init(start).as_ref().context("cannot start the threads for handshakes")?.handle().clone())
 }
 
-fn read_files(settings: &PortTlsSettings, public: &PublicCertificateSettings) -> anyhow::Result<PortFiles> {
-    let ca = settings.ca().map(Pem::read).transpose()?;
-    let pair = |(cert, key): (&String, &String)| anyhow::Ok((Pem::read(Path::new(cert))?, Pem::read(Path::new(key))?));
-    let public = public.certs.iter().zip(&public.keys).map(pair).collect::<anyhow::Result<_>>()?;
-    Ok(PortFiles { cert: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)?, ca, public })
-}
-
-/// The certificates that a port presents from files, with their paths.
+/// The certificates that a port presents, with their paths, except those that the cluster orders by ACME.
 fn presented_certificates(credentials: &Credentials) -> impl Iterator<Item = (&Path, &CertificateInfo)> {
     let public = credentials.files.public.iter().zip(&credentials.public);
     let public = public.map(|((cert, _), public)| (cert.path.as_path(), &public.facts));
@@ -138,13 +142,18 @@ impl PortTls {
         audience: Audience,
         settings: PortTlsSettings,
         all: &TlsSettings,
+        managed: Option<Arc<HostCertificates>>,
     ) -> anyhow::Result<Arc<Self>> {
         let (public, names) = match audience {
             Audience::Clients { .. } => (all.public.clone(), AcmeDomains::new(&all.acme.domains)),
             Audience::Peers | Audience::Monitoring => (PublicCertificateSettings::default(), AcmeDomains::new(&[])),
         };
+        let sources = PortSources { files: OwnFiles::read(&settings, &public)?, managed };
         Ok(Arc::new(Self {
-            current: ArcSwap::from_pointee(Credentials::new(read_files(&settings, &public)?, audience)?),
+            current: ArcSwap::from_pointee(Credentials::new(sources.combine(audience)?, audience)?),
+            sources: ArcSwap::from_pointee(sources),
+            replacement_lock: Mutex::default(),
+            trust_changes: AtomicU64::new(0),
             port,
             audience,
             settings,
@@ -166,7 +175,7 @@ impl PortTls {
         self.current.load_full()
     }
 
-    /// When the first of the certificates expires that the port presents from files.
+    /// When the first of the certificates expires that the port presents, except those from ACME.
     pub fn expires(&self) -> Option<SystemTime> {
         presented_certificates(&self.current()).map(|(_, facts)| facts.expires).min()
     }
@@ -174,6 +183,22 @@ impl PortTls {
     /// Number of reloads since the start. A later call of [`current`](Self::current) includes at least these reloads.
     pub fn reloads(&self) -> u64 {
         self.reloads.load(Acquire)
+    }
+
+    /// How often the port's CAs or revocation lists have changed. A later call of [`current`](Self::current) includes
+    /// at least these changes.
+    pub(crate) fn trust_changes(&self) -> u64 {
+        self.trust_changes.load(Acquire)
+    }
+
+    /// The host's managed certificates, if it has any. The port may present a file instead.
+    pub fn managed(&self) -> Option<Arc<HostCertificates>> {
+        self.sources.load().managed.clone()
+    }
+
+    /// Whether the port presents a managed certificate, and not one from a file.
+    pub fn presents_managed_certificate(&self) -> bool {
+        !self.settings.is_on()
     }
 
     /// Counts a connection that ended or was refused in its handshake.
@@ -205,7 +230,7 @@ impl PortTls {
 
     /// Reloads the files if they have changed, and have stayed the same for a moment: they are not written all at once.
     pub(crate) fn reload_if_settled(&self, all: &AllPorts) -> anyhow::Result<Reload> {
-        let files = read_files(&self.settings, &self.public).map_err(|error| chain(&*error));
+        let files = OwnFiles::read(&self.settings, &self.public).map_err(|error| chain(&*error));
         let mut last_read = self.last_read.lock();
         last_read.take_if(|(before, _)| *before != files);
         let (_, unchanged_since) = last_read.get_or_insert_with(|| (files.clone(), Instant::now()));
@@ -222,12 +247,14 @@ impl PortTls {
     /// Replaces the port's credentials by those in `files`, unless they are unchanged. Fails, and keeps the old ones,
     /// if a new certificate is not valid now, if the peer certificate has another name, or if hosts and clients would
     /// share a CA.
-    fn reload(&self, files: PortFiles, all: &AllPorts) -> anyhow::Result<()> {
-        let old = self.current();
-        if files == old.files {
+    fn reload(&self, files: OwnFiles, all: &AllPorts) -> anyhow::Result<()> {
+        let _replacing = self.replacement_lock.lock();
+        if files == self.sources.load().files {
             return Ok(());
         }
-        let new = Credentials::new(files, self.audience)?;
+        let old = self.current();
+        let sources = PortSources { files, managed: self.managed() };
+        let new = Credentials::new(sources.combine(self.audience)?, self.audience)?;
         let cert = self.settings.cert.display();
         let now = SystemTime::now();
         // Only changed certificates are checked. A change of the CAs alone must take effect even if the port's own
@@ -251,15 +278,41 @@ impl PortTls {
         );
         self.check_separate_authorities(&new, all)?;
         let expires = format_date(new.own.expires);
-        self.current.store(Arc::new(new));
+        self.store(new, sources);
         self.reloads.fetch_add(1, Release);
         tracing::info!(port = self.port, expires, "the TLS files were reloaded");
         Ok(())
     }
 
+    /// Replaces the port's managed certificates, and keeps the files that it has last accepted.
+    pub(crate) fn replace_managed(&self, certificates: &Arc<HostCertificates>, all: &AllPorts) -> anyhow::Result<()> {
+        let _replacing = self.replacement_lock.lock();
+        ensure!(self.managed().is_some(), "this host was started without managed certificates");
+        let sources = PortSources { files: self.sources.load().files.clone(), managed: Some(certificates.clone()) };
+        let failure = || format!("the {} port keeps its old certificates", self.port);
+        let files = sources.combine(self.audience).with_context(failure)?;
+        let new = Credentials::new(files, self.audience).with_context(failure)?;
+        self.check_separate_authorities(&new, all).with_context(failure)?;
+        self.store(new, sources);
+        Ok(())
+    }
+
+    /// Makes new connections use `new`. The caller holds `replacement_lock`.
+    fn store(&self, new: Credentials, sources: PortSources) {
+        let has_other_cas = new.files.ca != self.current().files.ca;
+        self.current.store(Arc::new(new));
+        self.sources.store(Arc::new(sources));
+        if has_other_cas {
+            self.trust_changes.fetch_add(1, Release);
+        }
+    }
+
     /// Refuses a CA that is trusted both for hosts and for others.
     fn check_separate_authorities(&self, new: &Credentials, all: &AllPorts) -> anyhow::Result<()> {
         let is_peer = |tls: &Self| tls.audience == Audience::Peers;
+        let ca_source = |credentials: &Credentials| {
+            credentials.files.ca.as_ref().map(|ca| ca.path.display().to_string()).unwrap_or_default()
+        };
         for other in all.iter().flatten().filter(|other| is_peer(other) != is_peer(self)) {
             let theirs = other.current();
             let is_shared =
@@ -267,8 +320,8 @@ impl PortTls {
             ensure!(
                 !new.authorities.iter().any(is_shared),
                 "{} and {} have the same CA, so a client could join the cluster: give the hosts a CA of their own",
-                self.settings.ca.display(),
-                other.settings.ca.display()
+                ca_source(new),
+                ca_source(&theirs)
             );
         }
         Ok(())
@@ -307,20 +360,35 @@ impl PortTls {
         let current = self.current();
         let port = self.port;
         let own = self.describe_expiry(&current.own).map(|(kind, when)| {
-            let message = format!(
-                "the certificate of the {port} port {when}: replace {}, for example with `telegraft certs renew` \
-                 (docs/operating/tls.md)",
-                self.settings.cert.display()
-            );
+            let message = if self.presents_managed_certificate() {
+                format!(
+                    "the managed certificate of the {port} port {when}, although the host should have renewed it: check \
+                     its clock and its log, and that it is still a member (docs/operating/tls.md)"
+                )
+            } else {
+                format!(
+                    "the certificate of the {port} port {when}: replace {}, for example with `telegraft certs renew` \
+                     (docs/operating/tls.md)",
+                    self.settings.cert.display()
+                )
+            };
             Condition::new(kind, self.setting("cert"), message)
         });
-        let authorities = current.authorities.iter().filter_map(|ca| {
+        let authorities = current.authorities.iter().enumerate().filter_map(|(index, ca)| {
             let (kind, when) = self.describe_expiry(ca)?;
             let name = ca.name.as_deref().unwrap_or_default();
-            let path = self.settings.ca.display();
-            let message = format!("the CA `{name}` in {path} {when}: replace it (docs/operating/tls.md)");
             // An old CA may only be left over from its replacement.
             let has_successor = current.authorities.iter().any(|other| self.describe_expiry(other).is_none());
+            if index >= self.sources.load().file_ca_count() {
+                let message = format!(
+                    "the cluster's peer CA `{name}` {when}: check the hosts' clocks, and then run \
+                     `telegraft cluster rotate-ca --peers` (docs/operating/tls.md)"
+                );
+                // The cluster retires its earlier CAs by itself.
+                return (!has_successor).then(|| Condition::new(kind, self.setting("ca"), message));
+            }
+            let path = self.settings.ca.display();
+            let message = format!("the CA `{name}` in {path} {when}: replace it (docs/operating/tls.md)");
             Some(Condition::new(if has_successor { &TLS_RENEWAL_DUE } else { kind }, self.setting("ca"), message))
         });
         let public = presented_certificates(&current).skip(1).filter_map(|(path, facts)| {

@@ -20,8 +20,11 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
 };
-use rustls::{pki_types::CertificateDer, server::Acceptor};
-use telegraft_config::tls::{credentials::ACME_TLS, pem::CertificateInfo, stream::Stream};
+use rustls::{ServerConfig, pki_types::CertificateDer, server::Acceptor};
+use telegraft_config::{
+    managed::enrollment,
+    tls::{credentials::ACME_TLS, pem::CertificateInfo, stream::Stream},
+};
 use telegraft_ports::chain;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -76,25 +79,39 @@ impl AcceptedConnection {
 pub struct PeerCertificate {
     tls: Arc<PortTls>,
     chain: Vec<CertificateDer<'static>>,
+    /// A time at which the certificate was valid, so that its expiry closes no connection.
     verified_at: SystemTime,
-    /// The port's number of reloads when the certificate was last verified.
-    reloads: u64,
+    /// The port's number of trust changes when the certificate was last verified.
+    trust_changes: u64,
 }
 
 impl PeerCertificate {
-    /// Verifies the certificate again if the port's files were reloaded: it may be revoked, or its CA gone.
+    /// Verifies the certificate again if the port's CAs have changed: it may be revoked, or its CA gone.
     ///
     /// # Errors
     ///
     /// Fails if the connection must end.
-    pub fn reverify_after_reload(&mut self) -> io::Result<()> {
-        let reloads = self.tls.reloads();
-        if reloads != self.reloads {
+    pub fn reverify_after_trust_change(&mut self) -> io::Result<()> {
+        let trust_changes = self.tls.trust_changes();
+        if trust_changes != self.trust_changes {
             self.tls.current().verify(&self.chain, self.verified_at).map_err(io::Error::other)?;
-            self.reloads = reloads;
+            self.trust_changes = trust_changes;
         }
         Ok(())
     }
+}
+
+/// The present time, or the nearest one at which the first certificate of `chain` is valid. That certificate may have
+/// expired in the moment since its handshake.
+fn time_within_validity(chain: &[CertificateDer<'_>]) -> SystemTime {
+    let now = SystemTime::now();
+    chain.first().and_then(CertificateInfo::parse).map_or(now, |facts| now.min(facts.expires).max(facts.valid_from))
+}
+
+/// A connection whose handshake has succeeded.
+struct TlsConnection {
+    stream: TlsStream<TcpStream>,
+    is_enrollment: bool,
 }
 
 /// The handshakes that are under way. Dropping them ends them.
@@ -199,19 +216,27 @@ impl Handshake {
             refuse_plaintext(socket).await;
             return None;
         }
-        let reloads = self.tls.reloads();
-        let stream = match self.accept(socket).await {
-            Ok(stream) => stream?,
+        let trust_changes = self.tls.trust_changes();
+        let TlsConnection { stream, is_enrollment } = match self.accept(socket).await {
+            Ok(connection) => connection?,
             Err((error, socket)) => {
                 report(&error.to_string());
                 drain_and_close(socket?).await;
                 return None;
             }
         };
+        if is_enrollment {
+            return Some(AcceptedConnection {
+                stream: Stream::Tls { stream: Box::new(stream.into()), sent: 0 },
+                slot: place,
+                remote: Remote::for_enrollment(self.address, &self.port),
+                certificate: None,
+            });
+        }
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let name = self.certificate_name(certificates.first()).inspect_err(|error| report(&chain(&**error))).ok()?;
-        let presented =
-            PeerCertificate { tls: self.tls.clone(), chain: certificates, verified_at: SystemTime::now(), reloads };
+        let verified_at = time_within_validity(&certificates);
+        let presented = PeerCertificate { tls: self.tls.clone(), chain: certificates, verified_at, trust_changes };
         Some(AcceptedConnection {
             stream: Stream::Tls { stream: Box::new(stream.into()), sent: 0 },
             slot: place,
@@ -223,21 +248,35 @@ impl Handshake {
     /// Completes TLS with the certificate for the requested name. Returns `None` if the client was a certificate
     /// authority that has only checked its ACME challenge. An error includes the socket, if it can still be closed in
     /// an orderly way.
-    async fn accept(&self, socket: TcpStream) -> Result<Option<TlsStream<TcpStream>>, (io::Error, Option<TcpStream>)> {
+    async fn accept(&self, socket: TcpStream) -> Result<Option<TlsConnection>, (io::Error, Option<TcpStream>)> {
         let mut acceptor = LazyConfigAcceptor::new(Acceptor::default(), socket);
         let start = (&mut acceptor).await;
         let start = start.map_err(|error| (error, acceptor.take_io()))?;
         let name = start.client_hello().server_name().unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
         let is_ca = start.client_hello().alpn().is_some_and(|offered| offered.eq([ACME_TLS]));
         let challenge = if is_ca { self.tls.names.challenge_config(&name).await } else { None };
-        let config = challenge.unwrap_or_else(|| self.tls.names.server_config(&self.tls.current(), &name));
+        let for_enrollment = self.enrollment_config(&name).map_err(|error| (error, None))?;
+        let is_enrollment = for_enrollment.is_some();
+        let config =
+            for_enrollment.or(challenge).unwrap_or_else(|| self.tls.names.server_config(&self.tls.current(), &name));
         let stream = start.into_stream(config).into_fallible().await;
         let mut stream = stream.map_err(|(error, socket)| (error, Some(socket)))?;
         if is_ca {
             let _ = stream.shutdown().await;
             return Ok(None);
         }
-        Ok(Some(stream))
+        Ok(Some(TlsConnection { stream, is_enrollment }))
+    }
+
+    /// The configuration for a new host that wants to enroll. `None` unless `name` is the reserved one, and this is a
+    /// peer port with managed certificates. Fails if those are only provisional.
+    fn enrollment_config(&self, name: &str) -> io::Result<Option<Arc<ServerConfig>>> {
+        if !self.port.is_for_peers() || name != enrollment::SERVER_NAME {
+            return Ok(None);
+        }
+        let Some(managed) = self.tls.managed() else { return Ok(None) };
+        let refusal = || io::Error::other("another host wants to enroll, but this one has not enrolled yet");
+        managed.enrollment.clone().map(Some).ok_or_else(refusal)
     }
 
     /// The common name in a verified certificate. On the peer port, a certificate without a host's name is an error.

@@ -22,6 +22,7 @@ use tokio::{
 use tonic::transport::server::Connected;
 
 use super::{
+    enrollment::{self, EnrollmentLimits},
     handshakes::{AcceptedConnection, Handshakes, PeerCertificate},
     probes::ProbeTimer,
     remote::Remote,
@@ -55,13 +56,22 @@ pub struct ConnectionAcceptor {
     handshakes: Handshakes,
     /// `None` unless a new connection may replace an older one.
     replaceable: Option<ReplacementQueue>,
+    /// The connections for enrollment, which are not among the `replaceable` ones.
+    enrollments: ReplacementQueue,
 }
 
 impl ConnectionAcceptor {
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: SilenceLimit) -> Self {
         let replaceable = port.is_for_peers().then(ReplacementQueue::default);
-        Self { listener, port, silence, handshakes: Handshakes::default(), replaceable }
+        Self {
+            listener,
+            port,
+            silence,
+            handshakes: Handshakes::default(),
+            replaceable,
+            enrollments: ReplacementQueue::default(),
+        }
     }
 
     /// Lets a connection beyond the limit replace the oldest one. For a port whose requests are short, and must be
@@ -71,11 +81,11 @@ impl ConnectionAcceptor {
     }
 
     /// If the port is full and has connections that can be replaced, closes the oldest of them, and waits a moment
-    /// for the slot to become free.
+    /// for the slot to become free. Connections for enrollment are closed first.
     async fn make_room(&mut self) {
         let is_full = || self.port.open_connections() >= self.port.max;
         let Some(open) = self.replaceable.as_mut() else { return };
-        if !is_full() || !open.close_oldest() {
+        if !is_full() || !(self.enrollments.close_oldest() || open.close_oldest()) {
             return;
         }
         let (bound, why) = if self.port.is_for_peers() {
@@ -94,7 +104,13 @@ impl ConnectionAcceptor {
     async fn next(&mut self) -> (Connection, SocketAddr) {
         let accepted = self.admit().await;
         let address = accepted.remote.address();
-        if let Some(open) = &mut self.replaceable {
+        if accepted.remote.is_enrollment() {
+            self.enrollments.push(&accepted.remote.replacement);
+            if self.enrollments.count() > enrollment::connections_max(&self.port) && self.enrollments.close_oldest() {
+                let why = "the oldest connection for an enrollment was closed: too many are open";
+                self.port.bounds.count_refusal(Bound::Handshake, why);
+            }
+        } else if let Some(open) = &mut self.replaceable {
             open.push(&accepted.remote.replacement);
         }
         (Connection::new(accepted, self.silence), address)
@@ -177,6 +193,8 @@ pub struct Connection {
     stall_timer: Option<Pin<Box<Sleep>>>,
     /// Only a peer's connection has one.
     probe_timer: Option<ProbeTimer>,
+    /// Only a connection for an enrollment has these.
+    enrollment_limits: Option<EnrollmentLimits>,
     _place: ConnectionSlot,
 }
 
@@ -187,6 +205,7 @@ impl Connection {
     ) -> Self {
         let (SilenceLimit::AtFirst(limit) | SilenceLimit::Ever(limit)) = silence;
         let probe_timer = remote.is_on_peer_port().then(ProbeTimer::new);
+        let enrollment_limits = remote.is_enrollment().then(EnrollmentLimits::start);
         Self {
             stream,
             remote,
@@ -196,6 +215,7 @@ impl Connection {
             received_bytes: 0,
             stall_timer: None,
             probe_timer,
+            enrollment_limits,
             _place: place,
         }
     }
@@ -204,6 +224,9 @@ impl Connection {
     fn record_received(&mut self, bytes: usize) {
         if let Some(timer) = &mut self.probe_timer {
             timer.restart();
+        }
+        if let Some(limits) = &mut self.enrollment_limits {
+            limits.record_received(bytes);
         }
         match (self.silence, &mut self.silence_timer) {
             (SilenceLimit::Ever(limit), Some(end)) => end.as_mut().reset(Instant::now() + limit),
@@ -229,6 +252,11 @@ impl Connection {
     /// Like [`Self::fail_if_closed`], for writing. Also closes the connection if its client has read nothing for too
     /// long. Over HTTP/1.1, no probe would notice a client that lets small replies pile up.
     fn fail_if_stalled<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_pending()
+            && let Some(limits) = &mut self.enrollment_limits
+        {
+            limits.check(cx)?;
+        }
         if poll.is_pending() && !self.remote.is_on_peer_port() {
             let account = self.remote.account();
             let end = || Box::pin(tokio::time::sleep(account.bounds().transfer_time(0)));
@@ -260,7 +288,10 @@ impl Connected for Connection {
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(presented) = &mut self.presented {
-            presented.reverify_after_reload()?;
+            presented.reverify_after_trust_change()?;
+        }
+        if let Some(limits) = &mut self.enrollment_limits {
+            limits.check(cx)?;
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);

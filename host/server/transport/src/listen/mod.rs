@@ -1,11 +1,14 @@
 //! Binds the host's sockets, before anything else is touched, and serves them until the host stops. Owns the settings
 //! of the transport.
 
+mod enrollment;
 mod handshakes;
 mod incoming;
 mod probes;
 mod remote;
 mod replacement;
+#[cfg(test)]
+mod tests;
 
 use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, pin::pin, sync::Arc, time::Duration};
 

@@ -18,6 +18,7 @@ use crate::{connections::Port, slowness::Slowness};
 pub struct Remote {
     address: SocketAddr,
     is_on_peer_port: bool,
+    is_enrollment: bool,
     /// The common name of the verified certificate.
     name: Option<Arc<str>>,
     account: Arc<Account>,
@@ -31,8 +32,22 @@ impl Remote {
         Self {
             address,
             is_on_peer_port: port.is_for_peers(),
+            is_enrollment: false,
             name,
             account: port.new_account(),
+            slowness: Arc::default(),
+            replacement: Arc::default(),
+        }
+    }
+
+    /// The other end of a connection on which a new host enrolls.
+    pub(super) fn for_enrollment(address: SocketAddr, port: &Port) -> Self {
+        Self {
+            address,
+            is_on_peer_port: true,
+            is_enrollment: true,
+            name: None,
+            account: port.new_anonymous_account(),
             slowness: Arc::default(),
             replacement: Arc::default(),
         }
@@ -44,6 +59,7 @@ impl Remote {
         Self {
             address,
             is_on_peer_port: false,
+            is_enrollment: false,
             name: None,
             account,
             slowness: Arc::default(),
@@ -52,10 +68,12 @@ impl Remote {
     }
 
     /// Records a peer's call. The first call says how slow the link is, and protects the connection from being
-    /// replaced.
+    /// replaced unless it is for an enrollment.
     pub(super) fn note_call(&self, headers: &HeaderMap) {
         self.slowness.get_or_init(|| {
-            self.replacement.exempt();
+            if !self.is_enrollment {
+                self.replacement.exempt();
+            }
             let user_agent = headers.get(USER_AGENT).map(HeaderValue::as_bytes).unwrap_or_default();
             Slowness::from_user_agent(&String::from_utf8_lossy(user_agent))
         });
@@ -84,6 +102,12 @@ impl Remote {
     /// The common name of another host's verified certificate. Always `None` on the client port.
     pub fn host_certificate_name(&self) -> Option<&Arc<str>> {
         if self.is_on_peer_port { self.name.as_ref() } else { None }
+    }
+
+    /// Whether the caller has asked the peer port for the server name of enrollments. It has presented no certificate,
+    /// so it must be served nothing but the enrollment.
+    pub fn is_enrollment(&self) -> bool {
+        self.is_enrollment
     }
 
     /// Whether the connection is to the port for other hosts. Unlike metadata, a client cannot forge this.

@@ -47,6 +47,11 @@ impl ReplacementQueue {
         self.0.push_back(Arc::downgrade(connection));
     }
 
+    /// Number of connections that were open at the last [`push`](Self::push), and have not been told to close.
+    pub fn count(&self) -> u64 {
+        self.0.len() as u64
+    }
+
     /// Tells the oldest connection that is not exempt to close. Returns whether there was one.
     pub fn close_oldest(&mut self) -> bool {
         while let Some(oldest) = self.0.pop_front() {
