@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use futures::FutureExt as _;
-use telegraft_config::settings::{LogKind, Settings};
+use telegraft_config::settings::{LoadedSettings, LogKind, Settings};
 use telegraft_ports::{chain, memory::HOST};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
@@ -52,7 +52,7 @@ use telegraft_server_member::{
         folder_lock::FolderLock,
         identity::{Identity, Recovery},
     },
-    host::state::HostState,
+    host::{live_settings::LiveSettings, state::HostState},
 };
 use telegraft_server_monitoring::http;
 use telegraft_server_outside::keys::KeyFile;
@@ -98,13 +98,15 @@ const IO_THREADS_MAX: usize = 8;
 /// Interval at which a host that starts or stops checks its progress.
 const INTERVAL: Duration = Duration::from_millis(5);
 
-/// Runs a host until it is told to stop (SIGTERM, SIGINT).
+/// Runs a host until it is told to stop (SIGTERM, SIGINT). The keys that have an origin in `own` override those that the
+/// cluster stores.
 ///
 /// # Errors
 ///
 /// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it. After [`Restart`], the caller
 /// must run the program again.
-pub fn serve(settings: Settings) -> anyhow::Result<()> {
+pub fn serve(own: LoadedSettings) -> anyhow::Result<()> {
+    let settings = &own.settings;
     if cfg!(target_os = "macos") {
         // RocksDB and SQLite do not use F_FULLFSYNC, so the disk's cache keeps what they have synced.
         tracing::warn!("on macOS, a power failure can lose acknowledged writes: run hosts here only for development");
@@ -125,7 +127,7 @@ pub fn serve(settings: Settings) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the I/O threads")?;
-    let result = runtime.block_on(run(settings));
+    let result = runtime.block_on(run(own));
     runtime.shutdown_timeout(STOP_GRACE);
     result
 }
@@ -161,14 +163,15 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<(Listeners, [TcpListe
 
 /// The life of a host within the runtime: it locks its data folder, becomes a member if it is none, starts its
 /// replicas, and serves from when the machine `main` runs until it stops.
-async fn run(mut settings: Settings) -> anyhow::Result<()> {
+async fn run(own: LoadedSettings) -> anyhow::Result<()> {
+    let mut settings = own.settings.clone();
+    let live = LiveSettings::new(own);
     raise_open_files();
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let mut stop = StopSignal::listen(faults.clone()).context("cannot listen for signals")?;
     SimulatedConditions::follow(faults.clone());
     let controllers = Controllers::new(faults.clone());
-    let (authenticator, keys) = read_credentials(&settings, &controllers).await?;
-    settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
+    let (authenticator, keys) = read_credentials(&live, &controllers).await?;
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (Listeners { client, peer, http }, listeners) = bind_ports(&settings).await?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings, &controllers)?);
@@ -180,15 +183,16 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     }
     migration::migrate(&settings)?;
     let stored_identity = Identity::read(&settings.data_dir)?;
-    if stored_identity.as_ref().is_none_or(|identity| identity.member.is_none()) {
+    let is_new = stored_identity.as_ref().is_none_or(|identity| identity.member.is_none());
+    if is_new {
+        log_exposures(&live);
         start::refuse_unidentified_data(&settings.data_dir)?;
     }
     // While the host waits to become a member, these servers say why.
     let address = own_address(&settings, settings.host_id)?.client;
     let (newcomer, mut newcomer_requests) =
         Newcomer::new(&settings, stored_identity.as_ref().and_then(|stored_identity| stored_identity.member.as_ref()));
-    let mut waiting =
-        WaitingServers::start(newcomer.clone(), listeners, &ports, address, &settings, authenticator.clone());
+    let mut waiting = WaitingServers::start(newcomer.clone(), listeners, &ports, address, &live, authenticator.clone());
     let identity = match stored_identity {
         Some(identity) if identity.member.is_some() => Some(identity),
         stored_identity => {
@@ -218,7 +222,8 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
     newcomer.mark_as_member(&member, newcomer_requests);
 
     let address = own_address(&settings, member.host_id)?;
-    let host = HostState::new(settings, identity.folder_id, member, address, ports);
+    live.change_own(|own| own.settings.data_dir = settings.data_dir);
+    let host = HostState::new(live.clone(), identity.folder_id, member, address, ports);
     // The file of the keys must not be inside the data folder. That is checked again, because only now is it certain
     // that the folder exists.
     keys.reload().await?;
@@ -248,6 +253,10 @@ async fn run(mut settings: Settings) -> anyhow::Result<()> {
         }
     }
     waiting.stop().await;
+    if !is_new {
+        // Only now does a member know the settings that its cluster stores.
+        log_exposures(&live);
+    }
     host.serve(client, http, fault_inbox, stop, peer_server).await
 }
 
@@ -279,6 +288,10 @@ fn log_start(host: &HostState) {
     );
 }
 
+fn log_exposures(live: &LiveSettings) {
+    live.current().exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
+}
+
 fn raise_open_files() {
     match connections::raise_open_files_limit() {
         Ok(limit) => tracing::debug!(limit, "files that this process may open"),
@@ -288,12 +301,12 @@ fn raise_open_files() {
 
 /// Reads the files with tokens and keys. A host that cannot use them must end before it joins or founds a cluster.
 async fn read_credentials(
-    settings: &Settings,
+    live: &Arc<LiveSettings>,
     controllers: &Controllers,
 ) -> anyhow::Result<(Arc<Authenticator>, Arc<KeyFile>)> {
-    let keys = KeyFile::from_settings(settings);
+    let keys = KeyFile::from_settings(&live.current());
     keys.reload().await?;
-    Ok((Authenticator::start(settings, keys.clone(), controllers)?, keys))
+    Ok((Authenticator::start(live.clone(), keys.clone(), controllers)?, keys))
 }
 
 /// A host whose threads and tasks run.
@@ -348,7 +361,7 @@ impl RunningHost {
             log_checks: LogChecks::new(host.clone()),
         };
         shared.start_controllers(&controllers);
-        let (all_features, features) = features::create(settings, authenticator.clone(), keys)?;
+        let (all_features, features) = features::create(&host, authenticator.clone(), keys)?;
         let machines = Machines::start(shared, logs, compiler.clone(), controllers, all_features)?;
         let directory = machines.directory.replica.writes.clone();
         let hosts = Hosts::new(machines.clone());
@@ -424,7 +437,7 @@ impl RunningHost {
         let (stop_servers, stopped) = watch::channel(());
         let Services { host, machines, features, .. } = &self.services;
         let front = self.services.for_clients(&self.faults, stopped.clone());
-        let routes = Web::new(front, &host.settings, Some(&self.services));
+        let routes = Web::new(front, &host.live, Some(&self.services));
         let router = http::router(machines.clone());
         let clients = ConnectionAcceptor::new(client, host.ports.client.clone(), listen::FIRST_BYTE_LIMIT);
         let monitoring = ConnectionAcceptor::new(http, host.ports.http.clone(), listen::MONITORING_IDLE_LIMIT);
@@ -487,7 +500,7 @@ impl RunningHost {
         let _ = tokio::time::timeout(grace, ended).await;
         machines.controllers.stop();
         if fault.is_none() {
-            Archiver::new(&features.backups, machines).before_stop().await;
+            Archiver::new(&features.backups.get(), machines).before_stop().await;
         }
         peer_server.abort();
         self.stop(must_restart || fault.is_some() || !faults.is_empty()).await?;

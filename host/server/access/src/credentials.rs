@@ -11,13 +11,14 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
 use telegraft_conditions::Condition;
-use telegraft_config::settings::{AccessSettings, Settings, TEST_USER_PREFIX};
+use telegraft_config::settings::TEST_USER_PREFIX;
 use telegraft_directory::{ADMIN_ROLE, State};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_controllers::Controllers;
 use telegraft_server_member::host::{
     confirmations::{ConfirmedDirectory, unconfirmed},
+    live_settings::LiveSettings,
     state::HostState,
 };
 use telegraft_server_outside::keys::KeyFile;
@@ -25,6 +26,7 @@ use telegraft_server_outside::keys::KeyFile;
 use crate::{
     credential_files::WatchedFile,
     credential_reload::{CredentialFile, CredentialReload},
+    issuer_refresh::{IssuerCopies, IssuerRefresh},
     issuers::Issuers,
     test_users::{self, TestUsers},
 };
@@ -109,8 +111,8 @@ pub enum DirectoryRecords {
 
 /// Finds out who callers are.
 pub struct Authenticator {
-    /// The host's settings of access control.
-    pub settings: AccessSettings,
+    /// The host's settings.
+    pub(crate) live: Arc<LiveSettings>,
     admin_token: Option<Arc<WatchedFile<[u8; 32]>>>,
     /// The issuers of JWTs.
     pub issuers: Arc<Issuers>,
@@ -128,14 +130,13 @@ impl Authenticator {
     /// # Errors
     ///
     /// Fails if a file cannot be read or has the wrong content.
-    pub fn start(
-        settings @ Settings { access, data_dir, .. }: &Settings,
-        keys: Arc<KeyFile>,
-        controllers: &Controllers,
-    ) -> anyhow::Result<Arc<Self>> {
-        let admin_token = WatchedFile::read(&access.admin_token_file, "access.admin_token_file", admin_token_hash)?;
-        let issuers = Arc::new(Issuers::start(access, data_dir, controllers)?);
-        let test_users = TestUsers::read(settings)?;
+    pub fn start(live: Arc<LiveSettings>, keys: Arc<KeyFile>, controllers: &Controllers) -> anyhow::Result<Arc<Self>> {
+        let settings = live.current();
+        let admin_token =
+            WatchedFile::read(&settings.access.admin_token_file, "access.admin_token_file", admin_token_hash)?;
+        let issuers = Arc::new(Issuers::read(live.clone())?);
+        controllers.start(IssuerRefresh { issuers: issuers.clone() });
+        let test_users = TestUsers::read(&settings)?;
         let mut files: Vec<CredentialFile> = issuers.key_files().map(CredentialFile::IssuerKeys).collect();
         files.extend(admin_token.clone().map(CredentialFile::AdminToken));
         files.extend(test_users.file().map(CredentialFile::TestUsers));
@@ -144,19 +145,19 @@ impl Authenticator {
         }
         let reload = CredentialReload::new(files);
         controllers.start_shared(reload.clone());
-        Ok(Arc::new(Self { settings: access.clone(), admin_token, issuers, test_users, keys, reload }))
+        Ok(Arc::new(Self { live, admin_token, issuers, test_users, keys, reload }))
     }
 
     /// Starts what needs a member with its own data folder: the copies of the issuers' keys, and the fingerprints that
     /// other hosts get.
     pub fn start_as_member(&self, host: &Arc<HostState>, controllers: &Controllers) {
-        self.issuers.store_keys(controllers);
+        controllers.start(IssuerCopies { issuers: self.issuers.clone() });
         self.reload.share_fingerprints(host);
     }
 
     /// The issuers whose keys this host cannot fetch, and the secrets whose keys it lacks.
     pub fn conditions(&self, directory: &State) -> Vec<Condition> {
-        let of_issuers = self.issuers.fetch_failures().filter_map(|(_, failure)| failure);
+        let of_issuers = self.issuers.fetch_failures().into_iter().filter_map(|(_, failure)| failure);
         of_issuers.chain(self.keys.current().missing_keys_condition(directory)).collect()
     }
 
@@ -168,7 +169,7 @@ impl Authenticator {
         // counts only without a token, and an admin's certificate needs no records unless they add grants.
         let is_granted = |name: &str| copy.needs_confirmation(AccessKind::Certificate, name);
         let by_certificate = |name: &str| {
-            if self.settings.required {
+            if self.is_required() {
                 credentials.authorization.is_none() && (!self.is_admin_certificate(name) || is_granted(name))
             } else {
                 is_granted(name)
@@ -177,8 +178,13 @@ impl Authenticator {
         credentials.has_cluster_token() || credentials.certificate.as_deref().is_some_and(by_certificate)
     }
 
+    /// Whether calls need a permission now.
+    pub fn is_required(&self) -> bool {
+        self.live.current().access.required
+    }
+
     fn is_admin_certificate(&self, name: &str) -> bool {
-        self.settings.admin_certificates.iter().any(|admin| admin == name)
+        self.live.current().access.admin_certificates.iter().any(|admin| admin == name)
     }
 
     /// The identity that credentials prove, according to the directory's `records`. `None` for an anonymous caller.
@@ -199,7 +205,7 @@ impl Authenticator {
             return if has_expired { Err(refuse("the token has expired: get a new one")) } else { Ok(Some(identity)) };
         }
         // An open host ignores credentials that are meant for others, such as a proxy.
-        if credentials.authorization.is_some() && self.settings.required {
+        if credentials.authorization.is_some() && self.is_required() {
             let is_bearer = credentials.token().is_some();
             return Err(refuse(if is_bearer {
                 "this host does not know the token"
@@ -239,7 +245,7 @@ impl Authenticator {
         if self.admin_token.as_ref().is_some_and(|admin| admin.with(|admin| *admin == hash)) {
             return Ok(Some(new_identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
         }
-        if let Some((name, grants)) = self.test_users.identify(token, !self.settings.required)? {
+        if let Some((name, grants)) = self.test_users.identify(token, !self.is_required())? {
             return Ok(Some(new_identity(name, test_users::PROOF, grants, 0)));
         }
         if token.starts_with(TOKEN_PREFIX) {

@@ -4,7 +4,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use telegraft_config::settings::AccessSettings;
+use telegraft_config::settings::Settings;
 use telegraft_directory::{Confirmation, Permission, State, SubscriptionPermissions};
 use telegraft_proto::internal::Identity;
 use telegraft_server_base::refusal::{Cause, Refusal, subscription_ended};
@@ -34,6 +34,33 @@ pub struct AuthenticatedCaller {
     who: Who,
     /// The directory when the call was admitted.
     directory: Arc<State>,
+    /// The settings at that time.
+    settings: Arc<Settings>,
+}
+
+impl AuthenticatedCaller {
+    /// What the caller was allowed when the call was admitted.
+    fn allowance(&self) -> Allowance {
+        Allowance::new(&self.who, &self.directory, &self.settings)
+    }
+}
+
+/// What a caller may do in a subscription. It can only be compared.
+#[derive(PartialEq, Eq)]
+struct Allowance {
+    permissions: SubscriptionPermissions,
+    is_required: bool,
+    anonymous_grants: Vec<String>,
+}
+
+impl Allowance {
+    fn new(who: &Who, directory: &State, settings: &Settings) -> Self {
+        Self {
+            permissions: directory.subscription_permissions(who.grants(&settings.access)),
+            is_required: settings.access.required,
+            anonymous_grants: settings.access.anonymous.clone(),
+        }
+    }
 }
 
 /// The permit of a subscription that rests on the directory. It is checked before each message. That includes the
@@ -58,8 +85,8 @@ impl Permit {
         }
         let current = confirmations.recent().await?;
         self.confirmed = Some(current.confirmation);
-        let AuthenticatedCaller { credentials, who, directory } = &self.caller;
-        let allowed = self.guard.allowance(who, directory);
+        let AuthenticatedCaller { credentials, who, .. } = &self.caller;
+        let allowed = self.caller.allowance();
         Box::pin(self.guard.check_unchanged(credentials, who, &allowed, &current)).await.map(drop)
     }
 }
@@ -96,9 +123,24 @@ impl Guard {
         Self { confirmations: Arc::new(Confirmations::waived(self.directory.clone())), ..self.clone() }
     }
 
-    /// The host's settings of access control.
-    pub fn settings(&self) -> &AccessSettings {
-        &self.authenticator.settings
+    fn settings(&self) -> Arc<Settings> {
+        self.authenticator.live.current()
+    }
+
+    /// Whether calls need a permission now.
+    pub fn is_required(&self) -> bool {
+        self.authenticator.is_required()
+    }
+
+    /// Waits until access control is turned on. That ends a subscription which an open host has not checked.
+    pub fn until_required(&self) -> impl Future<Output = Refusal> + use<> {
+        let mut versions = self.authenticator.live.subscribe();
+        async move {
+            if versions.wait_for(|applied| applied.effective.settings.access.required).await.is_err() {
+                return subscription_ended(Cause::StartingOrStopping, "this host is stopping");
+            }
+            subscription_ended(Cause::Resume, "access control was turned on")
+        }
     }
 
     /// Whether this host belongs to `telegraft dev`.
@@ -114,7 +156,7 @@ impl Guard {
     /// Gives `who` a recent confirmation if it has a role that the directory defines. Without one, such a role gives no
     /// permissions. Forwarded calls need this too, because each host looks up roles in its own copy of the directory.
     pub async fn confirm_roles(&self, who: &mut Who) -> Result<(), Refusal> {
-        let has_stored_role = who.has_stored_role(self.settings(), &self.directory.borrow());
+        let has_stored_role = who.has_stored_role(&self.settings().access, &self.directory.borrow());
         if has_stored_role && let Who::Client { confirmation, .. } = who {
             *confirmation = Some(self.confirmations.recent().await?.confirmation);
         }
@@ -123,7 +165,7 @@ impl Guard {
 
     /// Refuses a caller that lacks a permission.
     pub fn check(&self, who: &Who, permission: Permission, scope: Scope<'_>) -> Result<(), Refusal> {
-        let is_permitted = who.has_permission(self.settings(), &self.directory.borrow(), permission, scope);
+        let is_permitted = who.has_permission(&self.settings().access, &self.directory.borrow(), permission, scope);
         if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
     }
 
@@ -134,14 +176,15 @@ impl Guard {
 
     /// Keeps the credentials of a call that may be a subscription.
     pub fn remember_caller(&self, credentials: Credentials, who: Who) -> AuthenticatedCaller {
-        AuthenticatedCaller { credentials, who, directory: self.directory.borrow().clone() }
+        let directory = self.directory.borrow().clone();
+        AuthenticatedCaller { credentials, who, directory, settings: self.settings() }
     }
 
     /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
     pub fn until_changed(&self, proven: AuthenticatedCaller) -> impl Future<Output = Refusal> + use<> {
         let mut guard = self.clone();
-        let AuthenticatedCaller { credentials, who, directory } = proven;
-        let allowed = guard.allowance(&who, &directory);
+        let allowed = proven.allowance();
+        let AuthenticatedCaller { credentials, who, .. } = proven;
         async move {
             loop {
                 let state = guard.directory.borrow_and_update().clone();
@@ -159,10 +202,13 @@ impl Guard {
                 let time_left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
                 let pause = time_left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
                 let seen_edition = state.records_version();
+                let seen_configuration = state.configuration.version();
                 drop(state);
                 // Most entries of the directory are about something else.
-                let changed =
-                    async { guard.directory.wait_for(|state| !seen_edition.has_access_of(state)).await.map(drop) };
+                let has_changed = |state: &Arc<State>| {
+                    !seen_edition.has_access_of(state) || state.configuration.version() != seen_configuration
+                };
+                let changed = async { guard.directory.wait_for(has_changed).await.map(drop) };
                 if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
                     return subscription_ended(Cause::StartingOrStopping, "this host is stopping");
                 }
@@ -179,9 +225,9 @@ impl Guard {
         if let Some(mut permit) = self.permit(proven) {
             return permit.check().await;
         }
-        let AuthenticatedCaller { credentials, who, directory } = proven;
+        let AuthenticatedCaller { credentials, who, .. } = proven;
         let current = self.directory.borrow().clone();
-        self.check_unchanged(credentials, who, &self.allowance(who, directory), &current).await.map(drop)
+        self.check_unchanged(credentials, who, &proven.allowance(), &current).await.map(drop)
     }
 
     /// The permit of a subscription; `None` if it does not rest on the directory.
@@ -199,13 +245,13 @@ impl Guard {
         &self,
         credentials: &Credentials,
         who: &Who,
-        allowed: &SubscriptionPermissions,
+        allowed: &Allowance,
         directory: &State,
     ) -> Result<Who, Refusal> {
         let current = self.authenticate(credentials, None).await?;
         let [after, before] = [&current, who]
             .map(|who| who.identity().map(|identity| (&identity.actor, &identity.grants, &identity.claims)));
-        let is_same = after == before && self.allowance(&current, directory) == *allowed;
+        let is_same = after == before && Allowance::new(&current, directory, &self.settings()) == *allowed;
         if is_same { Ok(current) } else { Err(subscription_ended(Cause::Resume, "its caller's roles have changed")) }
     }
 
@@ -242,11 +288,7 @@ impl Guard {
 
     fn depends_on_directory(&self, who: &Who) -> bool {
         let settings = self.settings();
-        who.has_stored_credentials(settings) || who.has_stored_role(settings, &self.directory.borrow())
-    }
-
-    fn allowance(&self, who: &Who, directory: &State) -> SubscriptionPermissions {
-        directory.subscription_permissions(who.grants(self.settings()))
+        who.has_stored_credentials(&settings.access) || who.has_stored_role(&settings.access, &self.directory.borrow())
     }
 
     /// Has the authenticator identify a caller, on another thread if that takes long.

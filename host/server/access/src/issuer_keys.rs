@@ -7,7 +7,10 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -52,6 +55,8 @@ pub struct Triggers {
 
 /// The keys of one issuer.
 pub struct FetchedKeys {
+    /// Tells it from all others of this process. One URL may have settings for several audiences.
+    pub serial: u64,
     /// The issuer's URL.
     pub issuer: String,
     discovery: Discovery,
@@ -103,10 +108,12 @@ impl State {
 impl FetchedKeys {
     /// The state of an issuer that has not been asked yet.
     pub fn new(settings: &IssuerSettings, interval: Duration, data_dir: &Path, triggers: &Triggers) -> Arc<Self> {
+        static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
         let IssuerSettings { issuer, keys_url, audience, .. } = settings;
         let hash = Sha256::digest(format!("{issuer}\n{keys_url}\n{audience}"));
         let name = format!("issuer-{:016x}.json", hash.iter().take(8).fold(0, |all, byte| all << 8 | u64::from(*byte)));
         Arc::new(Self {
+            serial: NEXT_SERIAL.fetch_add(1, Relaxed),
             issuer: issuer.clone(),
             discovery: Discovery::new(settings),
             interval,

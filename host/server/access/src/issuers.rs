@@ -1,26 +1,41 @@
 //! The issuers whose JWTs this host accepts: which of them a JWT belongs to, where its keys come from, and that no two
 //! of them can name the same principal.
 
-use std::{path::Path, sync::Arc};
+use std::{path::PathBuf, sync::Arc};
 
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use telegraft_conditions::Condition;
-use telegraft_config::settings::{AccessSettings, IssuerSettings};
+use telegraft_config::settings::{IssuerSettings, Settings};
 use telegraft_proto::internal::Identity;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_controllers::Controllers;
+use telegraft_server_member::host::live_settings::LiveSettings;
 
 use crate::{
     credential_files::WatchedFile,
     issuer_keys::{FetchedKeys, Triggers},
-    issuer_refresh::{IssuerCopies, IssuerRefresh},
     jwt::{Keys, UnverifiedJwt},
 };
 
-/// All issuers of a host's settings.
-#[derive(Default)]
+/// All issuers of a host's live settings.
 pub struct Issuers {
+    pub(crate) live: Arc<LiveSettings>,
+    pub(crate) triggers: Triggers,
+    /// The files with keys. Only the host's own settings name any, so they are the same as long as it runs.
+    files: Vec<(PathBuf, Arc<WatchedFile<Keys>>)>,
+    newest_list: ArcSwap<IssuerList>,
+    /// Held while a new list is made.
+    renewal: Mutex<()>,
+}
+
+/// The issuers of one version of the settings.
+#[derive(Default)]
+struct IssuerList {
+    settings: Arc<Settings>,
     all: Vec<Issuer>,
-    triggers: Triggers,
+    /// Random for each list. Keys outlast a list, and remember the JWTs that they have verified, with the grants that
+    /// earlier settings gave them.
+    cache_salt: [u8; 32],
 }
 
 struct Issuer {
@@ -48,59 +63,91 @@ impl Issuer {
 }
 
 impl Issuers {
-    /// Reads the files with keys, and begins to fetch the other keys. Must be called within the runtime.
+    /// Reads the files with keys. The controllers in `issuer_refresh` fetch the other keys.
     ///
     /// # Errors
     ///
-    /// Fails if a file cannot be used, but never because of an issuer's answer.
-    pub fn start(access: &AccessSettings, data_dir: &Path, controllers: &Controllers) -> anyhow::Result<Self> {
-        let triggers = Triggers::default();
-        let start = |settings: IssuerSettings| {
-            let key = if settings.name.is_empty() { "access.jwt_keys_file" } else { "access.issuers" };
-            let source = match WatchedFile::read(&settings.keys_file, key, Keys::parse)? {
-                Some(file) => KeySource::File(file),
-                None => KeySource::Fetched(FetchedKeys::new(&settings, access.jwt_keys_interval, data_dir, &triggers)),
-            };
-            Ok(Issuer { settings, source })
-        };
-        let all = access.all_issuers().map(start).collect::<anyhow::Result<_>>()?;
-        let issuers = Self { all, triggers };
-        controllers.start(IssuerRefresh { issuers: issuers.fetched(), requested: issuers.triggers.requested.clone() });
-        Ok(issuers)
+    /// Fails if a file cannot be used.
+    pub fn read(live: Arc<LiveSettings>) -> anyhow::Result<Self> {
+        let mut files = Vec::new();
+        for issuer in live.current().access.all_issuers() {
+            let key = if issuer.name.is_empty() { "access.jwt_keys_file" } else { "access.issuers" };
+            if let Some(file) = WatchedFile::read(&issuer.keys_file, key, Keys::parse)? {
+                files.push((issuer.keys_file, file));
+            }
+        }
+        Ok(Self {
+            live,
+            triggers: Triggers::default(),
+            files,
+            newest_list: ArcSwap::default(),
+            renewal: Mutex::new(()),
+        })
     }
 
-    /// From now on, keeps the fetched keys in the data folder, which must be this host's own by now.
-    pub(crate) fn store_keys(&self, controllers: &Controllers) {
-        controllers.start(IssuerCopies { issuers: self.fetched(), changed: self.triggers.changed.clone() });
+    /// The issuers of the present settings. The first use after a change makes the list, so it is never outdated.
+    fn list(&self) -> Arc<IssuerList> {
+        let list = self.newest_list.load_full();
+        if Arc::ptr_eq(&list.settings, &self.live.current()) {
+            return list;
+        }
+        let _renewal = self.renewal.lock();
+        let earlier = self.newest_list.load_full();
+        let settings = self.live.current();
+        if Arc::ptr_eq(&earlier.settings, &settings) {
+            return earlier;
+        }
+        let with_keys =
+            |issuer: IssuerSettings| Issuer { source: self.key_source(&issuer, &settings, &earlier), settings: issuer };
+        let all = settings.access.all_issuers().map(with_keys).collect();
+        let list = Arc::new(IssuerList { settings, all, cache_salt: rand::random() });
+        self.newest_list.store(list.clone());
+        list
+    }
+
+    /// Where an issuer's keys come from. It keeps those of the `earlier` list, unless they are fetched differently now.
+    fn key_source(&self, issuer: &IssuerSettings, settings: &Settings, earlier: &IssuerList) -> KeySource {
+        if let Some((_, file)) = self.files.iter().find(|(path, _)| *path == issuer.keys_file) {
+            return KeySource::File(file.clone());
+        }
+        let interval = settings.access.jwt_keys_interval;
+        let has_same_source = |other: &&Issuer| {
+            other.settings.issuer == issuer.issuer
+                && other.settings.keys_url == issuer.keys_url
+                && other.settings.audience == issuer.audience
+                && earlier.settings.access.jwt_keys_interval == interval
+        };
+        let known = earlier.all.iter().filter(has_same_source).find_map(Issuer::fetched_keys).cloned();
+        KeySource::Fetched(
+            known.unwrap_or_else(|| FetchedKeys::new(issuer, interval, &settings.data_dir, &self.triggers)),
+        )
     }
 
     /// The keys of the issuers that have no file.
-    fn fetched(&self) -> Vec<Arc<FetchedKeys>> {
-        self.all.iter().filter_map(Issuer::fetched_keys).cloned().collect()
+    pub(crate) fn fetched(&self) -> Vec<Arc<FetchedKeys>> {
+        self.list().all.iter().filter_map(Issuer::fetched_keys).cloned().collect()
     }
 
     /// The files of the other issuers.
     pub(crate) fn key_files(&self) -> impl Iterator<Item = Arc<WatchedFile<Keys>>> {
-        self.all.iter().filter_map(|issuer| match &issuer.source {
-            KeySource::File(file) => Some(file.clone()),
-            KeySource::Fetched(_) => None,
-        })
+        self.files.iter().map(|(_, file)| file.clone())
     }
 
     /// Whether the host accepts no JWTs.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.list().all.is_empty()
     }
 
     /// The identity in the JWT with this SHA-256, if a key that is still valid has verified it.
     pub fn cached_identity(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
-        self.all.iter().find_map(|issuer| issuer.with_keys(|keys| keys.cached_identity(hash)))
+        self.list().cached_identity(hash)
     }
 
     /// If this host lacks the key of a JWT, asks its issuer for newer keys, and waits a short time for them.
     pub async fn fetch_key_of(&self, jwt: &str) {
+        let list = self.list();
         if let Ok(claimed) = UnverifiedJwt::parse(jwt)
-            && let Ok(issuer) = self.issuer_of(&claimed)
+            && let Ok(issuer) = list.issuer_of(&claimed)
             && let Some(fetched) = issuer.fetched_keys()
         {
             fetched.fetch_if_key_unknown(&claimed).await;
@@ -113,19 +160,38 @@ impl Issuers {
     ///
     /// Refuses a JWT that is not accepted, and one of which this host cannot tell without its issuer.
     pub fn identify(&self, jwt: &str, hash: [u8; 32]) -> Result<Arc<Identity>, Refusal> {
-        if let Some(known) = self.cached_identity(&hash) {
+        let list = self.list();
+        if let Some(known) = list.cached_identity(&hash) {
             return Ok(known);
         }
         let refuse = |why: String| Refusal::new(Cause::Unauthenticated, format!("the JWT is not accepted: {why}"));
         let claimed = UnverifiedJwt::parse(jwt).map_err(refuse)?;
-        let issuer = self.issuer_of(&claimed).map_err(refuse)?;
+        let issuer = list.issuer_of(&claimed).map_err(refuse)?;
         if issuer.fetched_keys().is_some_and(|fetched| fetched.may_lack_new_key(&claimed)) {
             // The caller is not authenticated, so it does not learn why.
             let message = "this host lacks the key of the JWT, and cannot fetch its issuer's keys now (`telegraft status` says \
                            why): try again, or ask another host";
             return Err(Refusal::new(Cause::IssuerDown, message));
         }
-        issuer.with_keys(|keys| keys.identify(jwt, hash, &issuer.settings)).map_err(refuse)
+        issuer.with_keys(|keys| keys.identify(jwt, list.cache_key(&hash), &issuer.settings)).map_err(refuse)
+    }
+
+    /// The issuers whose keys are fetched, each with its condition if the newest attempt has failed.
+    pub fn fetch_failures(&self) -> Vec<(IssuerSettings, Option<Condition>)> {
+        let list = self.list();
+        list.all.iter().filter_map(|issuer| Some((issuer.settings.clone(), issuer.fetched_keys()?.failure()))).collect()
+    }
+}
+
+impl IssuerList {
+    /// The name under which keys remember the JWT with this SHA-256.
+    fn cache_key(&self, hash: &[u8; 32]) -> [u8; 32] {
+        std::array::from_fn(|at| hash[at] ^ self.cache_salt[at])
+    }
+
+    fn cached_identity(&self, hash: &[u8; 32]) -> Option<Arc<Identity>> {
+        let cache_key = self.cache_key(hash);
+        self.all.iter().find_map(|issuer| issuer.with_keys(|keys| keys.cached_identity(&cache_key)))
     }
 
     /// The issuer that a JWT claims. One `iss` may have settings for several audiences.
@@ -146,10 +212,5 @@ impl Issuers {
             return Err("its `sub` begins like the principals of another issuer (access.issuers)".to_owned());
         }
         Ok(issuer)
-    }
-
-    /// The issuers whose keys are fetched, each with its condition if the newest attempt has failed.
-    pub fn fetch_failures(&self) -> impl Iterator<Item = (&IssuerSettings, Option<Condition>)> {
-        self.all.iter().filter_map(|issuer| Some((&issuer.settings, issuer.fetched_keys()?.failure())))
     }
 }

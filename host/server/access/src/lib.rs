@@ -14,6 +14,7 @@
 //! | `credential_files`, `credential_reload` | the files that are read again while the host runs, and their controller |
 //! | `expiry` | the tokens that expire soon |
 //! | `who` | the permissions of an identity, and what a module learns of it |
+//! | `lockout` | whether a change of the settings would lock its caller out |
 //! | `guard` | whether this host's directory is recent enough for a caller; the end of streams with their credentials |
 
 #![deny(unsafe_code)]
@@ -29,6 +30,7 @@ mod issuer_keys;
 mod issuer_refresh;
 pub mod issuers;
 pub mod jwt;
+pub mod lockout;
 pub mod logins;
 pub mod test_users;
 pub mod who;

@@ -208,14 +208,14 @@ impl Who {
 
     /// Whether the caller has a permission for a machine.
     pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
-        let settings = &host.settings.access;
-        (!settings.required && self.proven_by(LOGIN_PROOF).is_none())
-            || self.has_permission(settings, &host.directory.current(), permission, Scope::Machine(machine))
+        let settings = host.live_settings();
+        (!settings.access.required && self.proven_by(LOGIN_PROOF).is_none())
+            || self.has_permission(&settings.access, &host.directory.current(), permission, Scope::Machine(machine))
     }
 
     /// Whether the caller has a permission for the whole cluster.
     pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
-        self.has_permission(&host.settings.access, &host.directory.current(), permission, Scope::Cluster)
+        self.has_permission(&host.live_settings().access, &host.directory.current(), permission, Scope::Cluster)
     }
 
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
@@ -237,7 +237,8 @@ impl Who {
         machine: &str,
     ) -> Result<Option<Caller>, Refusal> {
         self.permit(host, permission, machine)?;
-        let grants = self.grants(&host.settings.access).map(|text| Grant::split(text));
+        let settings = host.live_settings();
+        let grants = self.grants(&settings.access).map(|text| Grant::split(text));
         let machine_grants = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
         let mut roles: Vec<String> = machine_grants.map(|grant| grant.role.to_owned()).collect();
         let identity = self.identity();

@@ -21,7 +21,7 @@
 //! | `exports` | a machine's data as a file |
 //! | `modules` | upload, activation, rollback, trials |
 //! | `rollouts` | activations and rollbacks for a prefix |
-//! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; monitoring |
+//! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; the stored configuration; monitoring |
 //! | `standard` | gRPC's standard services |
 //! | `peer` | calls from other hosts |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
@@ -60,12 +60,12 @@ use telegraft_proto::{
     internal::peer_server::PeerServer,
     v1::{
         access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
-        cluster_server::ClusterServer, data_server::DataServer, destinations_server::DestinationsServer,
-        events_server::EventsServer, exports_server::ExportsServer, machines_server::MachinesServer,
-        modules_server::ModulesServer, monitor_server::MonitorServer, projects_server::ProjectsServer,
-        records_server::RecordsServer, rollouts_server::RolloutsServer, secrets_server::SecretsServer,
-        settings_server::SettingsServer, telegraft_server::TelegraftServer, templates_server::TemplatesServer,
-        webhooks_server::WebhooksServer,
+        cluster_server::ClusterServer, configuration_server::ConfigurationServer, data_server::DataServer,
+        destinations_server::DestinationsServer, events_server::EventsServer, exports_server::ExportsServer,
+        machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
+        projects_server::ProjectsServer, records_server::RecordsServer, rollouts_server::RolloutsServer,
+        secrets_server::SecretsServer, settings_server::SettingsServer, telegraft_server::TelegraftServer,
+        templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_server_backups::archive::marks::MarksService;
@@ -76,8 +76,8 @@ use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
 use self::{
-    calls::by_name::ClientService,
-    cluster::access,
+    calls::{by_name::ClientService, size_limit::LimitedServer},
+    cluster::{access, configuration},
     front::Front,
     peer::{certificate, message_size},
     request::taking_compressed,
@@ -111,35 +111,34 @@ impl Services {
         let templates = taking_compressed!(TemplatesServer::new(service.clone()));
         let destinations = taking_compressed!(DestinationsServer::new(service.clone()));
         let secrets = taking_compressed!(SecretsServer::new(service.clone()));
-        let own = Routes::new(
-            taking_compressed!(TelegraftServer::new(calls))
-                .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
-                .max_encoding_message_size(usize::MAX),
-        )
-        .add_service(taking_compressed!(AlarmsServer::new(service.clone())))
-        .add_service(taking_compressed!(CallsServer::new(service.clone())))
-        .add_service(taking_compressed!(ModulesServer::new(service.clone())))
-        .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
-        .add_service(taking_compressed!(MachinesServer::new(service.clone())))
-        .add_service(taking_compressed!(ProjectsServer::new(service.clone())))
-        .add_service(taking_compressed!(RecordsServer::new(service.clone())))
-        .add_service(taking_compressed!(ExportsServer::new(service.clone())))
-        .add_service(taking_compressed!(EventsServer::new(service.clone())))
-        .add_service(taking_compressed!(SettingsServer::new(service.clone())))
-        .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))
-        .add_service(taking_compressed!(DataServer::new(service.clone())))
-        .add_service(destinations.max_decoding_message_size(access::REQUEST_BYTES_MAX))
-        .add_service(secrets.max_decoding_message_size(access::REQUEST_BYTES_MAX))
-        .add_service(taking_compressed!(ClusterServer::new(service.clone())))
-        .add_service(taking_compressed!(MonitorServer::new(service)))
-        .add_service(access.max_decoding_message_size(access::REQUEST_BYTES_MAX))
-        .add_service(
-            taking_compressed!(HealthServer::new(health))
-                .max_decoding_message_size(descriptors::HEALTH_MESSAGE_BYTES_MAX),
-        )
-        .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
-        .add_service(Reflection::<false>::new(machines.clone()))
-        .add_service(Reflection::<true>::new(machines.clone()));
+        let stored_keys = taking_compressed!(ConfigurationServer::new(service.clone()));
+        let calls = taking_compressed!(TelegraftServer::new(calls)).max_encoding_message_size(usize::MAX);
+        let own = Routes::new(LimitedServer { server: calls, live: self.host.live.clone() })
+            .add_service(taking_compressed!(AlarmsServer::new(service.clone())))
+            .add_service(taking_compressed!(CallsServer::new(service.clone())))
+            .add_service(taking_compressed!(ModulesServer::new(service.clone())))
+            .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
+            .add_service(taking_compressed!(MachinesServer::new(service.clone())))
+            .add_service(taking_compressed!(ProjectsServer::new(service.clone())))
+            .add_service(taking_compressed!(RecordsServer::new(service.clone())))
+            .add_service(taking_compressed!(ExportsServer::new(service.clone())))
+            .add_service(taking_compressed!(EventsServer::new(service.clone())))
+            .add_service(taking_compressed!(SettingsServer::new(service.clone())))
+            .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+            .add_service(taking_compressed!(DataServer::new(service.clone())))
+            .add_service(destinations.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+            .add_service(secrets.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+            .add_service(stored_keys.max_decoding_message_size(configuration::REQUEST_BYTES_MAX))
+            .add_service(taking_compressed!(ClusterServer::new(service.clone())))
+            .add_service(taking_compressed!(MonitorServer::new(service)))
+            .add_service(access.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+            .add_service(
+                taking_compressed!(HealthServer::new(health))
+                    .max_decoding_message_size(descriptors::HEALTH_MESSAGE_BYTES_MAX),
+            )
+            .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+            .add_service(Reflection::<false>::new(machines.clone()))
+            .add_service(Reflection::<true>::new(machines.clone()));
         let front =
             Front::new(own, self.guard.clone(), machines.clone(), self.features.subscriptions.clone(), stopped.clone());
         self.features.deployments.clone().serve(

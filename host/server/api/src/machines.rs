@@ -41,10 +41,6 @@ const PAGE_DEFAULT: usize = 100;
 const PAGE_MAX: usize = 1_000;
 
 impl Service {
-    fn archiver(&self) -> Archiver<'_> {
-        Archiver::new(&self.features.backups, &self.machines)
-    }
-
     /// The work on the directory for one request.
     fn operation(&self, Requester { who, timeout, .. }: Requester<'_>) -> Operation {
         MachineOperations::new(&self.machines).begin(who, timeout)
@@ -103,8 +99,7 @@ impl MachinesApi for Service {
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
         let (requester, v1::DropMachine { name, force }) = self.split_request(request);
         requester.permit(Permission::Machines, &name)?;
-        let (_, warning) = self
-            .archiver()
+        let (_, warning) = Archiver::new(&self.features.backups.get(), &self.machines)
             .unname(self.operation(requester), Unnaming::Drop(DropMachine { name, sealed: None, group: 0 }), force)
             .await?;
         Ok(with_warning(DroppedMachine {}, warning))
@@ -115,7 +110,9 @@ impl MachinesApi for Service {
         requester.permit(Permission::Machines, &name)?;
         requester.permit(Permission::Machines, &to)?;
         let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
-        let (renamed, warning) = self.archiver().unname(self.operation(requester), rename, force).await?;
+        let (renamed, warning) = Archiver::new(&self.features.backups.get(), &self.machines)
+            .unname(self.operation(requester), rename, force)
+            .await?;
         Ok(with_warning(machine_info(&renamed), warning))
     }
 
@@ -168,7 +165,7 @@ impl MachinesApi for Service {
         let parts = if request.survivor {
             send::of_survivor(&self.machines, &request).await?
         } else {
-            send::of_machine(&self.machines, &self.features.backups, &request, requester.timeout).await?
+            send::of_machine(&self.machines, &self.features.backups.get(), &request, requester.timeout).await?
         };
         Ok(Response::new(parts.err_into()))
     }

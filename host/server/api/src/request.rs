@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
-use telegraft_config::settings::Settings;
 use telegraft_proto::v1::CallFailure;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::live_settings::LiveSettings;
 use tonic::{Code, Request, Status};
 
 /// Makes a service, or the server of one call, accept the compressions that clients may use. The transport does not
@@ -25,8 +25,8 @@ pub(super) use taking_compressed;
 
 /// Maximum size of a client's message, in bytes. It is larger than the limit of a payload, which is checked later and
 /// has a message that explains it.
-pub fn message_bytes_max(settings: &Settings) -> usize {
-    let payload_max = usize::try_from(settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
+pub fn message_bytes_max(live: &LiveSettings) -> usize {
+    let payload_max = usize::try_from(live.current().requests.payload_bytes_max).unwrap_or(usize::MAX);
     payload_max.saturating_mul(2).saturating_add(64 << 10)
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use telegraft_directory::Permission;
-use telegraft_server_backups::Backups;
+use telegraft_server_backups::CurrentBackups;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_calls::Calls;
 use telegraft_server_cluster::{
@@ -85,7 +85,7 @@ pub struct Features {
     /// The calls that modules make.
     pub calls: Arc<Calls>,
     /// Backups and archives.
-    pub backups: Arc<Backups>,
+    pub backups: Arc<CurrentBackups>,
     /// The revisions of projects.
     pub deployments: Arc<Deployments>,
     /// Signs users in and out.

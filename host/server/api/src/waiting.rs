@@ -8,7 +8,6 @@ use std::{
 };
 
 use axum::{Router, http::StatusCode, routing::get};
-use telegraft_config::settings::Settings;
 use telegraft_proto::v1::{
     BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, Healing, HostList, HostStatus, InitCluster,
     InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership,
@@ -20,7 +19,10 @@ use telegraft_server_base::{
     refusal::{Cause, Refusal},
 };
 use telegraft_server_cluster::membership::newcomer::Newcomer;
-use telegraft_server_member::calling::identity::{claimed_address, has_host_identity};
+use telegraft_server_member::{
+    calling::identity::{claimed_address, has_host_identity},
+    host::live_settings::LiveSettings,
+};
 use telegraft_server_transport::{
     connections::Ports,
     listen::{self, ConnectionAcceptor},
@@ -72,7 +74,7 @@ impl WaitingServers {
         [client, peer, http]: [TcpListener; 3],
         ports: &Ports,
         address: String,
-        settings: &Settings,
+        live: &Arc<LiveSettings>,
         authenticator: Arc<Authenticator>,
     ) -> Self {
         let service = Service { newcomer, started: Instant::now(), address };
@@ -99,7 +101,7 @@ impl WaitingServers {
         let tasks = vec![
             spawn_request_task(listen::serve_clients(
                 clients,
-                Web::new(Front::from_routes(Routes::from(router)), settings, None),
+                Web::new(Front::from_routes(Routes::from(router)), live, None),
                 stopped.clone(),
             )),
             spawn_request_task(listen::serve_http(monitoring, health, stopped)),

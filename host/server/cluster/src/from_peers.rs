@@ -153,7 +153,7 @@ fn decode_forwarded_command(host: &HostState, from: NodeId, request: ForwardRequ
         Some(Body::RunSql(entry)) => entry.values.len() as u64,
         _ => 0,
     };
-    let payload_max = host.settings.requests.payload_bytes_max;
+    let payload_max = host.live_settings().requests.payload_bytes_max;
     if payload > payload_max {
         let what = format!(
             "its payload has {payload} bytes, and the leader allows {payload_max} (requests.payload_bytes_max)"

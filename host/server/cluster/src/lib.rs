@@ -11,6 +11,7 @@
 //! | `membership`, `balance` | the hosts of the cluster; how leaders are spread over them |
 //! | `healing` | when the planner runs, and what it is told |
 //! | `stop_check` | whether a host may stop now; when one that has started is ready |
+//! | `configuration` | operators' changes of the configuration that the cluster stores |
 //! | `switches` | which switches for tests are on |
 //! | `from_peers` | which commands a leader takes from other hosts, and their submission |
 //! | `requester`, `levels` | the requests of operators, and their records in the audit log; what needs all hosts to be upgraded |
@@ -19,6 +20,7 @@
 
 pub mod activations;
 pub mod balance;
+pub mod configuration;
 pub mod from_peers;
 pub mod healing;
 pub mod levels;

@@ -185,7 +185,7 @@ impl Requester<'_> {
         detail: &str,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
-        let is_named = self.who.identity().is_some() || self.host.settings.access.required;
+        let is_named = self.who.identity().is_some() || self.host.live_settings().access.required;
         let actor = if is_named { self.who.actor() } else { None };
         if actor.is_none() {
             // The directory checks a revision's fence when it records an action. Without a record, that is done here.

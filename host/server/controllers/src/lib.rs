@@ -12,7 +12,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `controller`, `spec`, `progress` | what a contributor writes and uses |
-//! | `registry` | all controllers of a host, their start and their stop |
+//! | `registry` | all controllers of a host, their groups, their start and their stop |
 //! | `runner` | the task of one controller |
 //! | `schedule`, `steps` | when each key is due; the steps that are running |
 //! | `ownership`, `handover` | which work is this host's; when it passes a duty on |

@@ -29,14 +29,52 @@ struct Registry {
     /// Weak, because the replicas that implement it have a handle of the controllers.
     ownership: OnceLock<Weak<dyn Ownership>>,
     records: Records,
+    /// The names of the controllers that were started through this registry. Its groups share its `records`.
+    names: Mutex<Vec<&'static str>>,
+    /// The groups, which stop with it.
+    groups: Mutex<Vec<Weak<Registry>>>,
 }
 
 impl Controllers {
     /// Creates a runtime without controllers. A panic of the runtime itself is one of the `faults`.
     #[must_use]
     pub fn new(faults: Faults) -> Self {
-        let stop = watch::Sender::new(false);
-        Self(Arc::new(Registry { faults, stop, ownership: OnceLock::new(), records: Records::default() }))
+        Self(Arc::new(Registry {
+            faults,
+            stop: watch::Sender::new(false),
+            ownership: OnceLock::new(),
+            records: Records::default(),
+            names: Mutex::default(),
+            groups: Mutex::default(),
+        }))
+    }
+
+    /// Creates a group for controllers that may be [removed](Self::remove_all) while the host runs, such as those that
+    /// depend on a setting. They stop with the others, or when the last handle of the group is dropped.
+    #[must_use]
+    pub fn group(&self) -> Self {
+        // The lock keeps a concurrent stop from missing the new group.
+        let mut groups = self.0.groups.lock();
+        let group = Arc::new(Registry {
+            faults: self.0.faults.clone(),
+            stop: watch::Sender::new(*self.0.stop.borrow()),
+            ownership: self.0.ownership.clone(),
+            records: self.0.records.clone(),
+            names: Mutex::default(),
+            groups: Mutex::default(),
+        });
+        groups.retain(|earlier| earlier.strong_count() > 0);
+        groups.push(Arc::downgrade(&group));
+        Self(group)
+    }
+
+    /// Stops the controllers of a group, forgets their failures, and frees their names. Steps that cannot be canceled
+    /// run on.
+    pub async fn remove_all(&self) {
+        self.stop();
+        self.0.stop.closed().await;
+        let names = std::mem::take(&mut *self.0.names.lock());
+        self.0.records.0.lock().retain(|name, _| !names.contains(name));
     }
 
     /// Tells the controllers that start from now on which work is this host's. The caller keeps `ownership` alive.
@@ -67,6 +105,7 @@ impl Controllers {
         let record = Arc::new(Mutex::new(Record::new(name, spec.scope, spec.failure_kind)));
         let namesake = self.0.records.0.lock().insert(name, record.clone());
         assert!(namesake.is_none(), "two controllers have the name {name}");
+        self.0.names.lock().push(name);
         let runner = Runner::new(
             Arc::new(WithSimulatedFaults::new(name, controller)),
             spec,
@@ -80,6 +119,8 @@ impl Controllers {
     /// Has all controllers begin no further step, and cancel the running ones that allow it.
     pub fn stop(&self) {
         self.0.stop.send_replace(true);
+        let groups = self.0.groups.lock().clone();
+        groups.iter().filter_map(Weak::upgrade).for_each(|group| Self(group).stop());
     }
 
     /// What operators see of each controller, in the order of the names.

@@ -19,16 +19,19 @@ impl Feature for Access {
         match subject {
             ReportScope::Host => {
                 problems.conditions.extend(self.0.conditions(&host.directory.current()));
+                problems.conditions.extend(host.live.conditions());
                 for tls in host.ports.all().into_iter().filter_map(|port| port.tls()) {
                     problems.conditions.extend(tls.conditions());
                 }
-                for exposure in host.settings.exposures() {
+                for exposure in host.live_settings().exposures() {
                     problems.add(Condition::new(&HOST_EXPOSED, Subject::Host, exposure));
                 }
             }
             ReportScope::Cluster => {
                 let directory = host.directory.current();
-                problems.conditions.extend(DueTokens::find(&directory, host.settings.access.expiry_alarm).conditions());
+                problems
+                    .conditions
+                    .extend(DueTokens::find(&directory, host.live_settings().access.expiry_alarm).conditions());
                 problems.conditions.extend(host.configuration_differences());
             }
             ReportScope::Machine(_) => {}
@@ -38,7 +41,7 @@ impl Feature for Access {
     fn metrics(&self, machines: &Machines, page: &mut Page) {
         let host = &machines.host;
         let directory = host.directory.current();
-        let due = DueTokens::find(&directory, host.settings.access.expiry_alarm);
+        let due = DueTokens::find(&directory, host.live_settings().access.expiry_alarm);
         let help =
             "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.";
         page.add_rows([
@@ -49,7 +52,7 @@ impl Feature for Access {
                 due.expired.len() as u64,
             ),
         ]);
-        let failing = self.0.issuers.fetch_failures().map(|(issuer, failure)| {
+        let failing = self.0.issuers.fetch_failures().into_iter().map(|(issuer, failure)| {
             (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
         });
         page.add_labeled_metric(

@@ -26,7 +26,7 @@ const REMOVED: &str = "(removed)";
 
 /// The texts of the files, by name. Blocks.
 pub fn bundle_files(machines: &Machines) -> HashMap<String, String> {
-    let settings = toml::Value::try_from(&machines.host.settings).and_then(|mut settings| {
+    let settings = toml::Value::try_from(&*machines.host.live_settings()).and_then(|mut settings| {
         remove_secrets("", &mut settings);
         toml::to_string(&settings).map(|text| anchor::with_names(&text).into_owned())
     });

@@ -33,6 +33,11 @@ impl AcmeDomains {
         });
     }
 
+    /// Forgets a domain whose certificate the cluster no longer orders.
+    pub fn remove(&self, domain: &str) {
+        self.0.send_if_modified(|all| all.remove(domain).is_some());
+    }
+
     /// The TLS configuration for a client that asks for the server name `name`.
     pub(crate) fn server_config(&self, credentials: &Credentials, name: &str) -> Arc<ServerConfig> {
         let all = self.0.borrow();

@@ -79,7 +79,7 @@ impl NativeService {
         }
         let compression = Compression::for_grpc_reply(request.headers())
             .and_then(|compression| Some((compression, account_of(request.extensions()).ok()?.clone())));
-        let request = match codec::unary::read(request, message_bytes_max(&self.machines.host.settings)).await {
+        let request = match codec::unary::read(request, message_bytes_max(&self.machines.host.live)).await {
             Ok(request) => request,
             Err(failed) => return failed,
         };
@@ -123,7 +123,7 @@ impl NativeService {
     /// Begins a stream that runs in steps.
     async fn serve_stream(&self, found: FoundStream, request: axum::extract::Request) -> axum::response::Response {
         let (mut head, body) = request.into_parts();
-        let bytes_max = message_bytes_max(&self.machines.host.settings);
+        let bytes_max = message_bytes_max(&self.machines.host.live);
         let encoding = head.headers.remove(GRPC_ENCODING);
         let mut requests = match codec::unary::messages(encoding, body, bytes_max).await {
             Ok(requests) => requests.boxed(),

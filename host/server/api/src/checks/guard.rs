@@ -98,6 +98,8 @@ fn requirement_of_own_method(method: &str) -> Option<Requirement> {
         ("Projects", "Set" | "UploadPage" | "Deploy" | "Cancel") => OfCluster(Access),
         ("Projects", "List" | "Revisions" | "Drift") => OfCluster(Inspect),
         ("Records", "Save" | "Restore") => OfCluster(Access),
+        // The stored keys decide who is an admin, and where backups go.
+        ("Configuration", "Get" | "Change") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,
     })
@@ -139,7 +141,7 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Authen
             requirement,
             Requirement::Call(_) | Requirement::OfModule | Requirement::Stream | Requirement::Watch
         );
-        if !guard.settings().required && credentials.is_empty() && is_application_call {
+        if !guard.is_required() && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
         let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
@@ -174,11 +176,11 @@ pub async fn without_cluster(
     match admit(&guard, &mut request).await {
         // Created tokens are in the directory, so this host cannot check one. Its holder must not conclude that it is
         // wrong.
-        Err(_) if guard.settings().required && has_token => Err(Refusal::new(
+        Err(_) if guard.is_required() && has_token => Err(Refusal::new(
             Cause::NoCluster,
             "this host is starting or belongs to no cluster yet, so it knows only the admins in its configuration",
         )),
-        Err(refusal) if guard.settings().required => Err(refusal),
+        Err(refusal) if guard.is_required() => Err(refusal),
         _ => Ok(next.run(request).await),
     }
 }

@@ -10,11 +10,11 @@ use axum::{body::Body, extract::Request, response::Response};
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
-use telegraft_config::settings::Settings;
 use telegraft_ports::truncate_text;
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::modules::{descriptors, fields::text_field};
+use telegraft_server_member::host::live_settings::LiveSettings;
 use tonic::Status;
 
 use crate::{
@@ -114,7 +114,7 @@ pub fn agreed_name<'a>(one: &'a str, other: &'a str) -> Result<&'a str, Refusal>
 /// # Errors
 ///
 /// Returns the response to a call that names two machines, or whose message cannot be read.
-pub async fn resolve_machine(request: Request, settings: &Settings) -> Result<(Request, Option<String>), Response> {
+pub async fn resolve_machine(request: Request, live: &LiveSettings) -> Result<(Request, Option<String>), Response> {
     let metadata_name =
         machine_in_metadata(request.headers()).map_err(|refusal| Status::from(refusal).into_http())?.to_owned();
     let path = request.uri().path();
@@ -124,7 +124,7 @@ pub async fn resolve_machine(request: Request, settings: &Settings) -> Result<(R
         return Ok((request, (is_of_module && has_machine).then_some(metadata_name)));
     };
     let bytes_max =
-        if path.starts_with(PAYLOAD_SERVICE) { message_bytes_max(settings) } else { descriptors::MESSAGE_BYTES_MAX };
+        if path.starts_with(PAYLOAD_SERVICE) { message_bytes_max(live) } else { descriptors::MESSAGE_BYTES_MAX };
     let (mut head, body) = request.into_parts();
     let mut messages = unary::messages(head.headers.remove(GRPC_ENCODING), body, bytes_max).await?;
     let explained = |status: Status| oversize(&status).unwrap_or(status);

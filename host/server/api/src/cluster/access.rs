@@ -28,10 +28,10 @@ pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 impl Access for Service {
     async fn who_am_i(&self, request: Request<GetIdentity>) -> Result<Response<CallerIdentity>, Status> {
         let who = Who::from_extensions(request.extensions());
-        let settings = &self.host.settings.access;
+        let settings = self.host.live_settings();
         let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
-        let grants = who.grants(settings).cloned().collect();
-        let open = !settings.required;
+        let grants = who.grants(&settings.access).cloned().collect();
+        let open = !settings.access.required;
         let expires_us = who.identity().map_or(0, |identity| identity.expires_us);
         Ok(Response::new(CallerIdentity {
             principal,

@@ -88,7 +88,7 @@ impl CallPipeline {
     /// Takes a request through the pipeline's stages: admission, then authorization and routing, and `serve` if this
     /// host is to answer it.
     fn admit(&self, request: Request) -> impl Future<Output = Response> + Send {
-        let inflated_bytes_max = message_bytes_max(&self.machines.host.settings) as u64;
+        let inflated_bytes_max = message_bytes_max(&self.machines.host.live) as u64;
         admission::admit(inflated_bytes_max, request, |request| {
             outgoing::authorize_and_route(
                 &self.guard,

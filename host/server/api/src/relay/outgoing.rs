@@ -5,7 +5,10 @@
 use std::sync::Arc;
 
 use axum::{body::Body, extract::Request, response::Response};
-use futures::{FutureExt as _, future::poll_fn};
+use futures::{
+    FutureExt as _,
+    future::{Either, poll_fn},
+};
 use http::{HeaderMap, HeaderValue};
 use prost_reflect::prost_types::method_options::IdempotencyLevel;
 use telegraft_directory::ClusterFeature;
@@ -92,6 +95,8 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
         Ok(proven) => proven,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
+    // An open host lets an anonymous call pass without looking at it.
+    let is_unchecked = request.extensions().get::<Who>().is_none();
     let headers = request.headers();
     // Most calls cannot need forwarding and name no machine in their metadata, so their messages need not be examined.
     let is_plain = !machines.forwarding.may_forward()
@@ -108,16 +113,19 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
     {
         return Status::from(refusal.with_unknown_outcome()).into_http();
     }
-    let revoked = |proven| {
+    let revoked = || {
+        let Some(proven) = proven else {
+            return (is_unchecked && !comes_from_host).then(|| (Either::Left(guard.until_required()), None));
+        };
         let permit = guard.permit(&proven);
         let changed = guard.until_changed(proven);
         let quarantined = machines.directory.until_quarantined();
         let revoked = async move {
             tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
         };
-        (revoked, permit)
+        Some((Either::Right(revoked), permit))
     };
-    delivery::attach_stream(response, &machines.host, subscriptions, || proven.map(revoked), stopped)
+    delivery::attach_stream(response, &machines.host, subscriptions, revoked, stopped)
 }
 
 /// Finds a call's machine, and relays the call to another host or passes it to `next`. A call is forwarded at most
@@ -129,7 +137,7 @@ async fn route_call<F: Future<Output = Response>>(
 ) -> Response {
     let comes_from_host = has_host_identity(request.headers());
     let hops = if request.headers().contains_key(FORWARDED_AGAIN) { 2 } else { u8::from(comes_from_host) };
-    let (mut request, name) = match naming::resolve_machine(request, &machines.host.settings).await {
+    let (mut request, name) = match naming::resolve_machine(request, &machines.host.live).await {
         Ok(settled) => settled,
         Err(refused) => return refused,
     };
@@ -179,7 +187,7 @@ async fn relay_to_any(machines: &Machines, name: &str, first: Arc<PeerState>, re
         return Status::from(refusal).into_http();
     }
     own_writes::add_to_relayed(&account, host, name, &mut head.headers);
-    let bytes_max = message_bytes_max(&host.settings).saturating_add(HEAD_BYTES);
+    let bytes_max = message_bytes_max(&host.live).saturating_add(HEAD_BYTES);
     let recording = Recording::new(body, bytes_max, account.empty_charge());
     let may_write = may_write(host, head.uri.path());
     let may_share = if may_write { shared_stream::is_candidate(head.uri.path(), &recording).await } else { Ok(false) };

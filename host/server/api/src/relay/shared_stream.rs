@@ -97,7 +97,7 @@ pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Re
     if let Some(encoding) = head.headers.remove(GRPC_ENCODING) {
         bare.headers_mut().insert(GRPC_ENCODING, encoding);
     }
-    let message = match unary::read(bare, message_bytes_max(&machines.host.settings)).await {
+    let message = match unary::read(bare, message_bytes_max(&machines.host.live)).await {
         Ok(read) => read.into_inner(),
         Err(failed) => return Ok(explain_oversize(failed)),
     };

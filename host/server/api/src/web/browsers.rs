@@ -13,9 +13,9 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use http::{Method, Request, StatusCode, header, uri::Authority};
 use parking_lot::Mutex;
-use telegraft_config::settings::{Plaintext, REFUSED_ORIGIN, Settings, WebSettings};
+use telegraft_config::settings::{Plaintext, REFUSED_ORIGIN, WebSettings};
 use telegraft_ports::truncate_text;
-use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
+use telegraft_server_member::host::{confirmations::ConfirmedDirectory, live_settings::LiveSettings, state::HostState};
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use super::{
@@ -32,8 +32,7 @@ const ORIGIN_BYTES_SHOWN_MAX: usize = 200;
 
 /// The origins and names under which this host may be called.
 pub struct OriginPolicy {
-    origins: Vec<String>,
-    names: Vec<String>,
+    live: Arc<LiveSettings>,
     /// Whether the client port refuses connections without TLS.
     only_tls: bool,
     /// `None` while the host belongs to no cluster.
@@ -44,21 +43,30 @@ pub struct OriginPolicy {
 }
 
 impl OriginPolicy {
-    /// Takes them from the settings. The names include those that the settings have for other purposes.
-    pub fn new(settings: &Settings, host: Option<Arc<HostState>>) -> Self {
-        let WebSettings { allowed_origins, allowed_names, .. } = &settings.web;
-        let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
-        let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
-        let known = own.chain(of_pages).filter_map(host_name_of).chain(["localhost".to_owned()]);
-        let [tls, ..] = settings.tls.ports();
+    /// Takes them from the settings, as they are at each request.
+    pub fn new(live: Arc<LiveSettings>, host: Option<Arc<HostState>>) -> Self {
+        let [tls, ..] = live.current().tls.ports();
         Self {
-            origins: allowed_origins.clone(),
-            names: known.chain(allowed_names.iter().cloned()).collect(),
+            live,
             only_tls: tls.is_on() && tls.plaintext == Plaintext::Refuse,
             sites: host.clone().map(Sites::new),
             host,
             refused: Mutex::default(),
         }
+    }
+
+    fn allows_origin(&self, origin: &str) -> bool {
+        allows(&self.live.current().web.allowed_origins, origin)
+    }
+
+    /// The names that this host knows. They include those that the settings have for other purposes.
+    fn names(&self) -> Vec<String> {
+        let settings = self.live.current();
+        let WebSettings { allowed_origins, allowed_names, .. } = &settings.web;
+        let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
+        let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
+        let known = own.chain(of_pages).filter_map(host_name_of).chain(["localhost".to_owned()]);
+        known.chain(allowed_names.iter().cloned()).collect()
     }
 
     /// The project under whose domain a request has come.
@@ -80,8 +88,8 @@ impl OriginPolicy {
     /// one may list a domain that was removed. No confirmation is needed if all callers need credentials, because a
     /// domain alone then gives no access.
     fn trusts_sites(&self, directory: Option<&ConfirmedDirectory>) -> bool {
-        let access = self.host.as_ref().map(|host| &host.settings.access);
-        directory.is_some() || access.is_none_or(|access| access.required && access.anonymous.is_empty())
+        let settings = self.live.current();
+        directory.is_some() || self.host.is_none() || (settings.access.required && settings.access.anonymous.is_empty())
     }
 
     /// Whether a project's domain is what gives a request access, so that it needs a confirmed directory.
@@ -90,7 +98,7 @@ impl OriginPolicy {
             return false;
         }
         match request.headers().get(header::ORIGIN).and_then(|origin| origin.to_str().ok()) {
-            Some(origin) => !allows(&self.origins, origin) && self.is_site(origin),
+            Some(origin) => !self.allows_origin(origin) && self.is_site(origin),
             None => request.method() != Method::POST && !self.only_tls && self.site_of(request).is_some(),
         }
     }
@@ -114,7 +122,7 @@ impl OriginPolicy {
         let name = page.host();
         // `*` in `web.allowed_names` is for reads only: it must not let every page write.
         let is_known =
-            self.only_tls || is_ip_address(name) || self.names.iter().any(|one| one.eq_ignore_ascii_case(name));
+            self.only_tls || is_ip_address(name) || self.names().iter().any(|one| one.eq_ignore_ascii_case(name));
         let is_member = |member: &Authority| {
             member.port_u16() == Some(page.port_u16().unwrap_or(default_port))
                 && (member.host().eq_ignore_ascii_case(name) || (member.host(), name) == ("127.0.0.1", "localhost"))
@@ -131,7 +139,7 @@ impl OriginPolicy {
         let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
         let refuse = |message: String| Err(Failure::with_http_status(StatusCode::FORBIDDEN, message));
         if let Some(origin) = text(header::ORIGIN.as_str()) {
-            if allows(&self.origins, origin)
+            if self.allows_origin(origin)
                 || self.is_console(origin, requested_address(request))
                 || self.trusts_sites(directory) && self.is_site(origin)
             {
@@ -161,7 +169,7 @@ impl OriginPolicy {
     pub fn check_name<B>(&self, request: &Request<B>, directory: Option<&ConfirmedDirectory>) -> Result<(), Failure> {
         let Some(address) = requested_address(request) else { return Ok(()) };
         let name = host_name_of(address).unwrap_or_default();
-        if self.only_tls || is_ip_address(&name) || allows(&self.names, &name) {
+        if self.only_tls || is_ip_address(&name) || allows(&self.names(), &name) {
             return Ok(());
         }
         if self.site_of(request).is_some() && self.trusts_sites(directory) {

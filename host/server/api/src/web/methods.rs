@@ -18,7 +18,7 @@ use telegraft_server_cluster::{
     machines::{Machines, first_write::TemplateModule},
     modules::{descriptors, json::check_maps},
 };
-use telegraft_server_member::calling::refusals;
+use telegraft_server_member::{calling::refusals, host::live_settings::LiveSettings};
 use telegraft_server_rollouts::templates::cluster_module_info;
 use telegraft_wasm::decode_descriptors;
 use tonic::{Status, body::Body};
@@ -31,6 +31,7 @@ use crate::{
         frames::{FrameReader, PLAIN, framed},
         offload,
     },
+    request::message_bytes_max,
 };
 
 /// Maximum number of modules whose descriptors are kept.
@@ -100,15 +101,15 @@ impl ModuleSource {
 /// The methods of the host and of the active modules.
 pub struct Methods {
     machines: Option<Arc<Machines>>,
-    message_bytes_max: usize,
+    live: Arc<LiveSettings>,
     /// Descriptors that have passed the check, by the digests of their modules.
     cache: Mutex<HashMap<String, DescriptorPool>>,
 }
 
 impl Methods {
-    /// Creates the methods of a host whose modules take messages of up to `message_bytes_max` bytes.
-    pub fn new(machines: Option<Arc<Machines>>, message_bytes_max: usize) -> Self {
-        Self { machines, message_bytes_max, cache: Mutex::default() }
+    /// Creates the methods of a host with these settings.
+    pub fn new(machines: Option<Arc<Machines>>, live: Arc<LiveSettings>) -> Self {
+        Self { machines, live, cache: Mutex::default() }
     }
 
     /// Maximum size of a request's message, in bytes, as it is sent and after decompression.
@@ -116,7 +117,8 @@ impl Methods {
         if descriptors::is_health(method) {
             return descriptors::HEALTH_MESSAGE_BYTES_MAX;
         }
-        if is_own(method) { self.message_bytes_max.max(descriptors::MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
+        let of_modules = message_bytes_max(&self.live);
+        if is_own(method) { of_modules.max(descriptors::MESSAGE_BYTES_MAX) } else { of_modules }
     }
 
     /// Looks for the method of a request.

@@ -44,9 +44,8 @@ use std::{
 use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body_util::BodyExt as _;
-use telegraft_config::settings::Settings;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
-use telegraft_server_member::host::confirmations::ConfirmedDirectory;
+use telegraft_server_member::host::{confirmations::ConfirmedDirectory, live_settings::LiveSettings};
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
@@ -65,7 +64,7 @@ use crate::{
     Services,
     checks::admission::{self, account_of, header_bytes},
     front::{AnswerFuture, Front},
-    request::{message_bytes_max, timeout},
+    request::timeout,
 };
 
 pub(crate) use self::sites::own_names;
@@ -102,12 +101,13 @@ struct WebState {
 impl Web {
     /// Serves the calls of `front` in all protocols. `services` is `None` on a host that does not belong to a cluster
     /// yet.
-    pub fn new(front: Front, settings: &Settings, services: Option<&Services>) -> Self {
+    pub fn new(front: Front, live: &Arc<LiveSettings>, services: Option<&Services>) -> Self {
+        let settings = live.current();
         let machines = services.map(|services| services.machines.clone());
         let shared = WebState {
             routes: services.map(RouteServer::new),
-            browsers: OriginPolicy::new(settings, machines.as_ref().map(|machines| machines.host.clone())),
-            methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
+            browsers: OriginPolicy::new(live.clone(), machines.as_ref().map(|machines| machines.host.clone())),
+            methods: Arc::new(Methods::new(machines, live.clone())),
             body_time_max: settings.requests.timeout_max,
             header_bytes_max: settings.overload.metadata_bytes_max,
             short_errors: settings.overload.short_errors,

@@ -142,8 +142,6 @@ pub struct RouteServer {
     pub guard: Guard,
     /// Its features.
     pub features: Features,
-    /// `web.trusted_proxies`.
-    pub proxies: Vec<Network>,
     /// The random client id of the routes' writes. With a session, the host can retry a write after a change of the
     /// leader.
     client_id: u64,
@@ -157,8 +155,12 @@ impl RouteServer {
         let machines = services.machines.clone();
         let guard = services.guard.clone();
         let features = services.features.clone();
-        let proxies = machines.host.settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
-        Self { machines, guard, features, proxies, client_id: rand::random(), last_request_id: AtomicU64::new(0) }
+        Self { machines, guard, features, client_id: rand::random(), last_request_id: AtomicU64::new(0) }
+    }
+
+    /// The networks of `web.trusted_proxies`.
+    pub fn proxies(&self) -> Vec<Network> {
+        self.machines.host.live_settings().web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect()
     }
 
     /// Counts a refused request, and logs some. The log has the route's pattern, since a path may hold a secret.
@@ -261,7 +263,8 @@ impl RouteServer {
         if !route.definition.public && !is_allowed_from_any_origin(matched, &who) {
             check_page(&head, &matched.directory).map_err(|failure| RouteRefusal(Bound::RouteOrigin, failure))?;
         }
-        let address = remote.as_ref().map(|remote| client_address(remote.address().ip(), &head.headers, &self.proxies));
+        let address =
+            remote.as_ref().map(|remote| client_address(remote.address().ip(), &head.headers, &self.proxies()));
         let address_header = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
         head.headers.insert(CLIENT_ADDRESS, address_header.unwrap_or(HeaderValue::from_static("")));
         // A route with signatures counts a request only after verifying it, so that those who cannot sign do not use up
@@ -274,7 +277,7 @@ impl RouteServer {
             limited.check_rate(sender)?;
         }
         let host_bytes_max =
-            usize::try_from(self.machines.host.settings.requests.payload_bytes_max).unwrap_or(usize::MAX);
+            usize::try_from(self.machines.host.live_settings().requests.payload_bytes_max).unwrap_or(usize::MAX);
         let body = read_body(bridge, body, route.body_bytes().min(host_bytes_max))
             .await
             .map_err(|failure| RouteRefusal(Bound::RouteBody, failure))?;

@@ -35,7 +35,7 @@ pub async fn answer(
     };
     if visit.may_ask_provider(endpoint) {
         let remote = head.extensions.get::<Remote>();
-        let address = remote.map(|remote| client_address(remote.address().ip(), &head.headers, &routes.proxies));
+        let address = remote.map(|remote| client_address(remote.address().ip(), &head.headers, &routes.proxies()));
         if !site.sign_in_limiter.lock().admit(RATE, Sender::new("", address), Instant::now()) {
             let why = "too many users are signing in: try again";
             routes.record_refusal(Bound::RouteRate, &site.name, None, why);

@@ -100,7 +100,7 @@ impl Sites {
 /// a project already has it as a domain.
 pub fn own_names(host: &HostState) -> impl Iterator<Item = String> + use<> {
     let directory = host.directory.current();
-    let mut names = host.settings.web.allowed_names.clone();
+    let mut names = host.live_settings().web.allowed_names.clone();
     for domain in directory.projects().filter_map(|project| project.current).flat_map(|served| served.domains) {
         names.retain(|name| !name.eq_ignore_ascii_case(&domain));
     }

@@ -129,6 +129,12 @@ impl Failures {
         Self { after, records: BTreeMap::new() }
     }
 
+    /// Follows a change of `heal.after`. The failures so far count against the new time.
+    pub fn set_after(&mut self, after: Duration) {
+        self.after = after;
+        self.records.values_mut().for_each(|record| record.tally.set_after(after));
+    }
+
     /// Lets `time` pass. The replicas without an observation work, or are gone.
     pub fn advance(
         &mut self,

@@ -69,7 +69,7 @@ pub fn delays(host: &HostState) -> Vec<HostTrouble> {
 pub(super) fn own_health(host: &HostState, damage: &DamageTracker, running: &RunningMachines) -> HostHealth {
     let is_refused = host.peers.shut_out_message().is_some() || certificate_names::trouble(host).is_some();
     let has_quarantine = running.replicas().iter().any(|replica| replica.group.status.has_forked());
-    let retention = host.settings.heal.after.saturating_mul(MEMORY_FACTOR);
+    let retention = host.live_settings().heal.after.saturating_mul(MEMORY_FACTOR);
     let had_damage = damage.last_found().is_some_and(|found_at| found_at.elapsed() < retention);
     let health = if is_refused || has_quarantine || host.leading.is_stopping() {
         HostHealth::Unfit

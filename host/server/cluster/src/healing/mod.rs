@@ -52,7 +52,7 @@ pub struct HealingFeature {
 
 impl Feature for HealingFeature {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        let presence = Arc::new(Mutex::new(PresenceTracker::new(machines.host.settings.heal.after)));
+        let presence = Arc::new(Mutex::new(PresenceTracker::new(machines.host.live_settings().heal.after)));
         machines.controllers.start(PresenceWatch { directory: machines.directory.clone(), presence: presence.clone() });
         machines.controllers.start(Healer::new(machines, presence));
         machines.controllers.start(ProgressWatch::new(machines, self.progress.clone()));

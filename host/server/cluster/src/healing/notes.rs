@@ -51,7 +51,7 @@ fn lost_host_condition(host: &HostState, state: &State, id: NodeId) -> Condition
     } else if host.is_down_or_stalled(id) {
         Condition::new(&HOST_LOST, subject, describe_loss(state, id))
     } else {
-        let after = format_duration(host.settings.heal.after);
+        let after = format_duration(host.live_settings().heal.after);
         let message = format!(
             "host {id} was lost, and is back: it gets replicas again when it has stayed for {after} (heal.after)"
         );
@@ -70,7 +70,7 @@ pub(super) fn machines_in_one_zone<'s>(host: &HostState, state: &'s State) -> Ve
 /// The message about machines that have a majority of their voters in one zone. `None` if there are none.
 fn describe_zones(host: &HostState, state: &State) -> Option<String> {
     let named = summarize_names(machines_in_one_zone(host, state).into_iter())?;
-    let after = format_duration(host.settings.heal.after);
+    let after = format_duration(host.live_settings().heal.after);
     Some(format!(
         "a majority of the voters is in one zone, whose loss would stop {named}. Healing moves a voter to another zone when a \
          healthy host with disk space has been up there for {after} (heal.after), except during a pause or an upgrade; see \

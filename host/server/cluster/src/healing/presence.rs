@@ -58,6 +58,12 @@ impl PresenceTracker {
         Self { after, hosts: BTreeMap::new() }
     }
 
+    /// Follows a change of `heal.after`. The outages so far count against the new time.
+    pub fn set_after(&mut self, after: Duration) {
+        self.after = after;
+        self.hosts.values_mut().for_each(|times| times.outages.set_after(after));
+    }
+
     /// Lets `time` pass, at the end of which the hosts are as in these `sightings`.
     pub fn advance(&mut self, time: Duration, sightings: impl Iterator<Item = HostObservation>) {
         let mut before = std::mem::take(&mut self.hosts);

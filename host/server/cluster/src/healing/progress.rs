@@ -154,6 +154,7 @@ impl Controller for ProgressWatch {
             None => Placement::Dropped,
         };
         let mut failures = self.failures.lock();
+        failures.set_after(host.live_settings().heal.after);
         failures.advance(self.running.scan_interval(INTERVAL), &observations, placement);
         host.findings.set_failures(failures.report());
         Ok(Next::AtNextScan)
@@ -167,7 +168,7 @@ impl ProgressWatch {
             running: machines.running.clone(),
             resumer: machines.resumer.clone(),
             findings,
-            failures: Mutex::new(Failures::new(machines.host.settings.heal.after)),
+            failures: Mutex::new(Failures::new(machines.host.live_settings().heal.after)),
         }
     }
 

@@ -94,7 +94,7 @@ impl Healer {
     }
 
     fn idle_pause(&self) -> Duration {
-        IDLE_PAUSE.min(self.directory.host.settings.heal.after / 10)
+        IDLE_PAUSE.min(self.directory.host.live_settings().heal.after / 10)
     }
 
     /// Compares the placement with its goal, if that is due. Returns whether it has found a difference.
@@ -122,7 +122,7 @@ impl Healer {
             self.pass_on_leadership(&survey).await;
         }
         let lost: Vec<HostFinding> = lost.iter().map(|(id, absence)| describe_absence(host, *id, absence)).collect();
-        let reason = format!("it has been back for {}", format_duration(host.settings.heal.after));
+        let reason = format!("it has been back for {}", format_duration(host.live_settings().heal.after));
         let returned: Vec<HostFinding> = state
             .lost_hosts
             .intersection(&history.steady)

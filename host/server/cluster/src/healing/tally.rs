@@ -28,6 +28,11 @@ impl FailureTally {
         Self { after, is_failing: false, current_duration: Duration::ZERO, ended_total: Duration::ZERO }
     }
 
+    /// Follows a change of `heal.after`.
+    pub fn set_after(&mut self, after: Duration) {
+        self.after = after;
+    }
+
     /// Lets `time` pass, at the end of which the subject `is_failing` or works. A `time` of zero means that the
     /// observer itself is cut off. A failure that ends then is not counted.
     pub fn advance(&mut self, time: Duration, is_failing: bool) {

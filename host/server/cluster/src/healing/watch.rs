@@ -41,6 +41,7 @@ impl Controller for PresenceWatch {
         // Time in which this host was without the others says nothing about them.
         let time = if progress::is_isolated(&self.directory) { Duration::ZERO } else { INTERVAL };
         let mut presence = self.presence.lock();
+        presence.set_after(host.live_settings().heal.after);
         presence.advance(time, state.active_hosts().map(|record| observe_host(host, record.id)));
         host.findings.set_long_absent_hosts(presence.long_absent_hosts());
         Ok(Next::AtNextScan)

@@ -355,7 +355,7 @@ pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Resul
              `chat.v1.Chat/SendMessage`. A module without a service takes any name with one slash, such as `counter/add`"
         )));
     }
-    let limit = host.settings.requests.payload_bytes_max;
+    let limit = host.live_settings().requests.payload_bytes_max;
     if payload_bytes as u64 > limit {
         return Err(Refusal::bad_call(format!(
             "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"

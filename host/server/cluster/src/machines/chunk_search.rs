@@ -194,7 +194,7 @@ impl ChunkSearch {
         }
         let group = self.machine.group.id;
         let host = &self.machine.host;
-        let advice = restore_advice(&host.settings.backups.folder, &host.machine_name(group));
+        let advice = restore_advice(&host.live_settings().backups.folder, &host.machine_name(group));
         tracing::warn!(
             group,
             "the snapshots still lack chunks: {} mended, {missing_count} missing. The search continues. If no other \

@@ -75,6 +75,6 @@ fn publish(host: &HostState, state: Arc<State>) {
     // A host that has just joined replays the directory's log from its beginning. The early entries have outdated
     // information about the other hosts.
     if state.index >= host.member.as_of {
-        host.directory.replace(state);
+        host.publish_directory(state);
     }
 }

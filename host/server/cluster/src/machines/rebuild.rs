@@ -117,7 +117,7 @@ fn check_rebuild(storage: &ReplicaStorage, record: &MachineRecord) -> Result<Ind
     let live = machine.as_ref().map(|machine| &machine.reader);
     let has_snapshot = || snapshots.can_rebuild(live, first_index).map_err(|e| failed(e.into()));
     if record.voters == [storage.shared.host.id()] && first_index > 1 && !has_snapshot()? {
-        let advice = restore_advice(&storage.shared.host.settings.backups.folder, &record.name);
+        let advice = restore_advice(&storage.shared.host.live_settings().backups.folder, &record.name);
         return refuse(format!(
             "this host has the only replica, and no usable snapshot: its data cannot be rebuilt. As a last resort, {advice}"
         ));

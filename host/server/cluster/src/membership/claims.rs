@@ -147,7 +147,7 @@ fn is_replaceable(state: &State, old: &HostRecord, caller: &HostRecord) -> bool 
 fn hear(machines: &Arc<Machines>, id: NodeId, folder_id: &str, claim: HostClaim) -> Result<Verdict, String> {
     let host = &machines.host;
     let now = Instant::now();
-    let heal_after = host.settings.heal.after;
+    let heal_after = host.live_settings().heal.after;
     let is_paused = host.directory.current().is_healing_paused;
     // The caller says that it does not run as the member, but some process does.
     let is_up_elsewhere = !claim.runs && !host.is_down(id);

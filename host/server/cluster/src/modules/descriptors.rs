@@ -186,6 +186,7 @@ mod tests {
                 "telegraft.v1.Secrets",
                 "telegraft.v1.Calls",
                 "telegraft.v1.Projects",
+                "telegraft.v1.Configuration",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",

@@ -360,7 +360,7 @@ impl Operation {
             Code::NotFound if !old.is_empty() => match self.describe_last_change(old).await {
                 Some(changer) => Refusal { message: format!("there is no machine {old}: {changer}"), ..refusal },
                 // The directory suggests names which the caller may not know.
-                None if host.settings.access.required => host.unknown_machine(old),
+                None if host.live_settings().access.required => host.unknown_machine(old),
                 None => refusal,
             },
             Code::AlreadyExists => match self.describe_last_change(new).await {

@@ -9,6 +9,7 @@
 
 use std::{
     fs, io,
+    path::Path,
     sync::atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -24,8 +25,9 @@ use tokio::task::spawn_blocking;
 const FILE_NAME: &str = "backups-branch.json";
 
 /// The branch that this host writes to.
-#[derive(Default)]
 pub(crate) struct Branch {
+    /// The setting `backups.folder`.
+    folder: String,
     /// 0 if it writes to the location itself.
     number: AtomicU64,
     /// Why the cluster has left the location.
@@ -44,6 +46,16 @@ struct SavedBranch {
 }
 
 impl Branch {
+    /// The state of a host that writes to `folder` itself.
+    pub(crate) fn new(folder: &Path) -> Self {
+        Self {
+            folder: folder.to_string_lossy().into_owned(),
+            number: AtomicU64::new(0),
+            reason: Mutex::default(),
+            change: tokio::sync::Mutex::default(),
+        }
+    }
+
     /// The number of the branch; 0 if there is none.
     pub(crate) fn number(&self) -> u64 {
         self.number.load(Relaxed)
@@ -60,7 +72,7 @@ impl Branch {
     pub(crate) fn load(&self, host: &HostState) {
         let bytes = fs::read(host.settings.data_dir.join(FILE_NAME));
         match bytes.and_then(|bytes| Ok(serde_json::from_slice::<SavedBranch>(&bytes)?)) {
-            Ok(saved) if saved.cluster == host.cluster_prefix() && saved.folder == folder_setting(host) => {
+            Ok(saved) if saved.cluster == host.cluster_prefix() && saved.folder == self.folder => {
                 self.set(host, saved.number, saved.reason);
             }
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -100,12 +112,8 @@ impl Branch {
 
     async fn enter(&self, host: &HostState, root: &Location, number: u64, reason: String) -> anyhow::Result<()> {
         branch_location(root, number).create().await?;
-        let saved = SavedBranch {
-            cluster: host.cluster_prefix(),
-            folder: folder_setting(host),
-            number,
-            reason: reason.clone(),
-        };
+        let saved =
+            SavedBranch { cluster: host.cluster_prefix(), folder: self.folder.clone(), number, reason: reason.clone() };
         let data_dir = host.settings.data_dir.clone();
         let written = spawn_blocking(move || replace_file(&data_dir, FILE_NAME, &saved)).await?;
         written.with_context(|| format!("cannot write {FILE_NAME}"))?;
@@ -119,8 +127,4 @@ impl Branch {
         self.number.store(number, Relaxed);
         host.backups.branch.store(number, Relaxed);
     }
-}
-
-fn folder_setting(host: &HostState) -> String {
-    host.settings.backups.folder.to_string_lossy().into_owned()
 }

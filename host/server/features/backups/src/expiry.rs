@@ -76,7 +76,7 @@ impl Expiry {
 
     async fn walk(&self, root: &Location, state: &State, progress: &Progress) -> anyhow::Result<()> {
         let started_at = Instant::now();
-        let full_interval = self.host.settings.backups.time_between_checks();
+        let full_interval = self.backups.settings.time_between_checks();
         let is_full = self.full_walk_at.lock().is_none_or(|at| at.elapsed() >= full_interval);
         let mut first_error = None;
         for folder in root.list_children().await? {
@@ -135,7 +135,7 @@ impl Expiry {
 
     /// Whether the marker of an origin and all of its backups are older than `backups.expire_after`.
     fn has_expired(&self, listed: &[ListedFile], origin: &str) -> bool {
-        let age_max = self.host.settings.backups.expire_after;
+        let age_max = self.backups.settings.expire_after;
         let mut files = listed.iter().filter(|file| origin_of(file).is_some_and(|its| its == origin));
         files.all(|file| file.modified.elapsed().is_ok_and(|age| age >= age_max))
     }

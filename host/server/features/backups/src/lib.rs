@@ -4,6 +4,7 @@
 //! | module | owns |
 //! |---|---|
 //! | `state`, `needs` | what this host has for them; what each archive still needs |
+//! | `current`, `generations`, `probe` | the state under the present settings; replacing it after a change; trying a new location |
 //! | `owners`, `presence` | which host looks after a machine; which hosts share the location |
 //! | `schedule`, `timetable`, `write` | the controller of backups; when each is due; writing one |
 //! | `sharing` | whether the location gets whole files |
@@ -33,7 +34,9 @@ mod checks;
 mod chunks;
 mod cluster_checks;
 mod cluster_verdicts;
+mod current;
 mod expiry;
+mod generations;
 mod history;
 mod module_removal;
 mod modules;
@@ -42,6 +45,7 @@ mod owners;
 mod packs;
 mod place;
 mod presence;
+pub mod probe;
 mod recorder;
 pub mod records;
 mod removal;
@@ -62,6 +66,7 @@ mod write;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use telegraft_object_store::Location;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::{process::faults::Faults, telemetry::page::Page};
@@ -70,84 +75,63 @@ use telegraft_server_cluster::machines::{
     chunk_search::ChunkSource,
     problems::{Problems, ReportScope},
 };
+use telegraft_server_member::host::live_settings::LiveSettings;
 
-pub use self::state::Backups;
-use self::{
-    check_rules::CheckRules,
-    checks::Checks,
-    chunks::BackupChunkSource,
-    cluster_checks::ClusterChecks,
-    expiry::Expiry,
-    module_removal::ModuleRemoval,
-    needs::ArchiveNeeds,
-    presence::Presence,
-    recorder::{Recorder, RecordsWriter},
-    schedule::Scheduler,
-    sources::Sources,
-};
+use self::{chunks::BackupChunkSource, generations::Generations};
+pub use self::{current::CurrentBackups, state::Backups};
 
-impl Feature for Backups {
+/// Backups, as a feature of a host.
+pub struct BackupsFeature {
+    /// The generation that works now.
+    pub current: Arc<CurrentBackups>,
+    /// The host's settings, which that generation follows after a moment.
+    pub live: Arc<LiveSettings>,
+}
+
+impl Feature for BackupsFeature {
     fn start(self: Arc<Self>, machines: &Arc<Machines>) {
-        if self.root.is_none() {
-            return;
-        }
-        let host = &machines.host;
-        self.branch.load(host);
-        let sources = Sources::new(host.clone(), machines.running.clone());
-        let controllers = &machines.controllers;
-        controllers.start(Presence::new(self.clone(), host.clone(), machines.directory.clone()));
-        controllers.start(Scheduler {
-            backups: self.clone(),
-            host: host.clone(),
-            sources: sources.clone(),
-            workspace: machines.trial_workspace.clone(),
-            controllers: controllers.clone(),
-        });
-        let records_writer = RecordsWriter::new(machines);
-        controllers.start(Recorder::new(self.clone(), records_writer.clone()));
-        controllers.start(ModuleRemoval::new(self.clone(), host.clone(), machines.directory.clone()));
-        let rules = Arc::new(CheckRules::new(&host.settings.backups));
-        controllers.start(ClusterChecks::new(self.clone(), machines, records_writer, rules.clone()));
-        controllers.start(Checks::new(self.clone(), host.clone(), sources, machines.modules.files.clone(), rules));
-        if !host.settings.backups.expire_after.is_zero() {
-            controllers.start(Expiry::new(self.clone(), host.clone(), machines.directory.clone()));
-        }
-        archive::start_controllers(&self, machines);
+        machines.controllers.start(Generations::new(self.current.clone(), machines));
     }
 
     fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
-        self.archives.insert(machine, ArchiveNeeds::new(self.scheduler.clone()));
+        self.current.add_replica(machine);
     }
 
     fn before_removal<'a>(&'a self, record: &'a MachineRecord) -> BoxFuture<'a, ()> {
-        Box::pin(archive::rest::before_removal(self, record))
+        let backups = self.current.get();
+        Box::pin(async move { archive::rest::before_removal(&backups, record).await })
     }
 
     fn replica_stops(&self, machine: &Machine) {
-        self.archives.remove(machine);
+        self.current.remove_replica(machine);
     }
 
     fn needs_log_after(&self, machine: &Machine) -> Option<Index> {
-        let archive = self.archives.get(machine);
-        let archived = machine
-            .host
-            .settings
-            .backups
-            .archives_logs()
-            .then(|| archive.as_ref().map_or(0, |archive| archive.through()));
+        let archive = self.current.get().archives.get(machine);
+        let archives_logs = self.live.current().backups.archives_logs();
+        let archived = archives_logs.then(|| archive.as_ref().map_or(0, |archive| archive.through()));
         archived.into_iter().chain(archive.and_then(|archive| archive.log_held_after())).min()
     }
 
     fn chunk_source(self: Arc<Self>) -> Option<Arc<dyn ChunkSource>> {
-        Some(Arc::new(BackupChunkSource::new(self.location()?)))
+        let backups = self.current.get();
+        let settings = self.live.current();
+        let location = if backups.settings.folder == settings.backups.folder {
+            backups.location()?
+        } else {
+            // A damaged replica starts with the host, before the generation of a stored location does.
+            Location::from_backups_setting(&settings.backups.folder).ok()??
+        };
+        Some(Arc::new(BackupChunkSource::new(location)))
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         match subject {
             ReportScope::Host => {
-                report::add_conditions(self, &machines.host.settings.backups, problems);
-                problems.checked_backups = report::checked_backups(self, &machines.host.directory.current());
-                archive::report(self, machines, problems);
+                let backups = self.current.get();
+                report::add_conditions(&backups, &backups.settings, problems);
+                problems.checked_backups = report::checked_backups(&backups, &machines.host.directory.current());
+                archive::report(&backups, machines, problems);
             }
             ReportScope::Cluster => {
                 problems.conditions.extend(unfinished_restores::conditions(&machines.host.directory.current()));
@@ -157,7 +141,8 @@ impl Feature for Backups {
     }
 
     fn metrics(&self, machines: &Machines, page: &mut Page) {
-        report::add_metrics(self, &machines.controllers, page);
-        archive::add_metrics(self, machines, page);
+        let backups = self.current.get();
+        report::add_metrics(&backups, &machines.controllers, page);
+        archive::add_metrics(&backups, machines, page);
     }
 }

@@ -64,7 +64,7 @@ impl<'a> ModuleListing<'a> {
     pub async fn ensure_stored(&self, modules: &VerifiedModules, digest: Digest, module: Bytes) -> anyhow::Result<()> {
         let mut verified = modules.verified_at.lock().await;
         let bytes = module.len() as u64;
-        verified.retain(|_, at| at.elapsed() < self.host.settings.backups.interval);
+        verified.retain(|_, at| at.elapsed() < self.host.live_settings().backups.interval);
         if verified.contains_key(&digest) && self.files.get(&digest).is_some_and(|file| file.bytes == bytes) {
             return Ok(());
         }

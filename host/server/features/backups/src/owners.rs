@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
@@ -25,8 +25,9 @@ use crate::sources::is_fit_peer;
 const STARTUP_WAIT: Duration = Duration::from_secs(3);
 
 /// What this host knows of the hosts that share its location. The controller in [`crate::presence`] finds that out.
-#[derive(Default)]
 pub struct Owners {
+    /// When this host has begun to use the location.
+    started_at: Instant,
     /// The tokens of other hosts, and whether the location has a file for each.
     pub(crate) examined_tokens: Mutex<BTreeMap<u64, bool>>,
     /// Whether this host has tried to write the file of its own token.
@@ -35,12 +36,23 @@ pub struct Owners {
     pub(crate) is_in_doubt: AtomicBool,
 }
 
+impl Default for Owners {
+    fn default() -> Self {
+        Self {
+            started_at: Instant::now(),
+            examined_tokens: Mutex::default(),
+            has_tried: AtomicBool::new(false),
+            is_in_doubt: AtomicBool::new(false),
+        }
+    }
+}
+
 impl Owners {
     /// The hosts among which the work is divided now.
     pub fn division(&self, host: &HostState) -> Division {
         let own_id = host.id();
         let tokens = peer_tokens(host);
-        let lacks_tokens = tokens.len() < host.peer_ids().len() && host.started.elapsed() < STARTUP_WAIT;
+        let lacks_tokens = tokens.len() < host.peer_ids().len() && self.started_at.elapsed() < STARTUP_WAIT;
         if lacks_tokens || !self.has_tried.load(Relaxed) {
             return Division { own_id, hosts: Vec::new() };
         }

@@ -116,7 +116,7 @@ impl Presence {
     /// Whether this host must prove again that it can write to the location. It does so once in `backups.interval` in
     /// any case, because a mount may have changed.
     fn needs_token(&self) -> bool {
-        let interval = self.host.settings.backups.interval;
+        let interval = self.backups.settings.interval;
         let is_in_doubt = self.backups.owners.is_in_doubt.load(Relaxed);
         let pause = if is_in_doubt { RENEWAL_PAUSE_MIN.min(interval) } else { RENEWAL_PAUSE_MIN.max(interval) };
         self.host.backups.token.load(Relaxed) == 0 || self.written_at.lock().is_none_or(|at| at.elapsed() >= pause)

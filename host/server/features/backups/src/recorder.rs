@@ -10,6 +10,7 @@ use std::{
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_conditions::kinds::backups::BACKUP_FAILING;
+use telegraft_config::settings::BackupSettings;
 use telegraft_directory::{
     ClusterFeature, ModuleFiles, State,
     records::{self, RECORDS_BYTES_MAX},
@@ -128,7 +129,7 @@ impl Recorder {
 
     /// The interval at which changes of only the webhooks' positions are written. Those change all the time.
     fn positions_interval(&self) -> Duration {
-        let settings = &self.writer.host.settings.backups;
+        let settings = &self.backups.settings;
         if settings.archives_logs() { settings.log_interval.min(settings.interval) } else { settings.interval }
     }
 
@@ -144,8 +145,9 @@ impl Recorder {
 
 /// The part of the records that must be written at once when it changes.
 ///
-/// It has the access records, the rules, the tombstones (`endings`), the records that follow the moment of a restore,
-/// and which machine has each name now. What changes all the time, such as the positions of webhooks, is left out.
+/// It has the access records, the rules, the stored configuration, the tombstones (`endings`), the records that follow
+/// the moment of a restore, and which machine has each name now. What changes all the time, such as the positions of
+/// webhooks, is left out.
 fn essential_records(records: &ClusterRecords) -> ClusterRecords {
     let mut essential = records::time_dependent_records(records);
     essential.webhooks.iter_mut().zip(&records.webhooks).for_each(|(to, from)| to.key_id.clone_from(&from.key_id));
@@ -156,6 +158,7 @@ fn essential_records(records: &ClusterRecords) -> ClusterRecords {
         access: records.access.clone(),
         rules: records.rules.clone(),
         endings: records.endings.clone(),
+        configuration: records.configuration.clone(),
         ..essential
     }
 }
@@ -274,7 +277,7 @@ impl RecordsWriter {
         files.retain(|earlier| previous.as_ref().is_some_and(|(readable, _)| earlier <= readable));
         files.push(file);
         // Files that a bucket still locks go with a later change.
-        tolerate_refusal(prune(&place, &host, &listed, &files).await, &mut None)?;
+        tolerate_refusal(prune(&place, &host, &backups.settings, &listed, &files).await, &mut None)?;
         Ok(Some(Look { essentials, has_written: true }))
     }
 
@@ -338,12 +341,17 @@ async fn newest_readable(
 }
 
 /// Removes leftovers, and the surplus of this cluster's `files`.
-async fn prune(place: &Location, host: &HostState, listed: &[ListedFile], files: &[RecordsFile]) -> anyhow::Result<()> {
+async fn prune(
+    place: &Location,
+    host: &HostState,
+    settings: &BackupSettings,
+    listed: &[ListedFile],
+    files: &[RecordsFile],
+) -> anyhow::Result<()> {
     if RestoreLease::is_among(listed) {
         return Ok(());
     }
-    let backups = &host.settings.backups;
-    let kept_for = backups.interval.saturating_mul(u32::try_from(backups.kept.saturating_add(1)).unwrap_or(u32::MAX));
+    let kept_for = settings.interval.saturating_mul(u32::try_from(settings.kept.saturating_add(1)).unwrap_or(u32::MAX));
     let oldest_us = host.clock.now_us().saturating_sub(u64::try_from(kept_for.as_micros()).unwrap_or(u64::MAX));
     let kept = files_to_keep(files, oldest_us);
     for file in files.iter().filter(|file| !kept.contains(file)) {

@@ -84,7 +84,7 @@ pub async fn records_file(
     requester: &Requester<'_>,
     request: SaveRecords,
 ) -> Result<Bytes, Refusal> {
-    let SaveRecords { survivor, with_revisions } = request;
+    let SaveRecords { survivor, with_revisions, with_configuration } = request;
     let state = if survivor {
         requester.host.directory.current()
     } else {
@@ -98,6 +98,9 @@ pub async fn records_file(
         let mut saved = records_for_backup(&host, &keys, &state)?;
         if !with_revisions {
             fit_older_command_line(&mut saved);
+        }
+        if !with_configuration {
+            saved.configuration.clear();
         }
         for digest in records::modules(&saved) {
             let unreadable =
@@ -185,6 +188,18 @@ pub async fn restore(
         }
     }
     commands.extend(saved.templates.iter().map(|one| RestoreRecords { template: Some(one.clone()), ..blank() }));
+    if state.supports(ClusterFeature::StoredConfiguration) {
+        if !saved.configuration.is_empty() {
+            commands.push(RestoreRecords { configuration: saved.configuration.clone(), ..blank() });
+        }
+    } else {
+        restored.records.extend(saved.configuration.iter().map(|key| RestoredRecord {
+            kind: records::CONFIGURATION_KEY.to_owned(),
+            name: key.name.clone(),
+            result: RestoreOutcome::Refused.into(),
+            reason: "the cluster can store it when all hosts run this version".to_owned(),
+        }));
+    }
     // The tombstones come last, because the backup may have a later version of a record that was once removed. The
     // cluster that made the backup has them already.
     if is_foreign {

@@ -82,7 +82,7 @@ impl Controller for Scheduler {
 
     fn spec(&self) -> Spec {
         Spec::new(NAME, Scope::Host)
-            .scan_every(SCAN_INTERVAL.min(self.host.settings.backups.interval / 2))
+            .scan_every(SCAN_INTERVAL.min(self.backups.settings.interval / 2))
             .scan_on_trigger(&self.backups.scheduler)
             .concurrency(MACHINES_AT_ONCE)
             .stall_limit(SILENCE_MAX)
@@ -164,9 +164,9 @@ impl Step<'_> {
             return Ok(Next::AtNextScan);
         };
         let removal = Removal {
-            settings: &host.settings.backups,
+            settings: &backups.settings,
             place: &self.place,
-            own_draft: &self.place.draft(host.id()),
+            own_draft: &backups.own_draft(&self.place, host),
             replica: self.scheduler.sources.own_replica(self.record),
             may_expire: self.verdict.as_ref().is_none_or(|verdict| verdict.needs_backup_from.is_none()),
             progress: self.progress,
@@ -195,10 +195,10 @@ impl Step<'_> {
     /// Has the machine checked now if the removal has left no backup that a check has read, unless the operator has chosen
     /// the interval of checks.
     fn check_if_none_is_checked(&self, plan: &RemovalPlan) {
-        let Scheduler { backups, host, .. } = self.scheduler;
+        let Scheduler { backups, .. } = self.scheduler;
         let checked = self.verdict.as_ref().and_then(|verdict| verdict.restorable);
         let is_outdated = checked.zip(plan.oldest_index).is_some_and(|(checked, oldest)| checked.index < oldest);
-        if is_outdated && host.settings.backups.check_interval.is_none() {
+        if is_outdated && backups.settings.check_interval.is_none() {
             backups.verdicts.note_suspicion(self.record.group);
         }
     }
@@ -225,11 +225,11 @@ impl Step<'_> {
             return Ok(finding);
         }
         // Another host may have written a backup that this one does not know.
-        let found = self.place.inspect(&self.place.draft(host.id())).await?;
+        let found = self.place.inspect(&backups.own_draft(&self.place, host)).await?;
         if let Some(written_at) = found.written_at
             && self.appointment.removal.is_none()
         {
-            self.plan_removal(RemovalPlan::after_takeover(written_at, &host.settings.backups));
+            self.plan_removal(RemovalPlan::after_takeover(written_at, &backups.settings));
         }
         let newest = found.backups.last();
         if let Some(newest) = newest {
@@ -324,8 +324,8 @@ impl Step<'_> {
 
     /// Whether no host archives the machine's log in this location, although this one would if it had a replica.
     async fn lacks_archive(&self) -> bool {
-        let Scheduler { backups, host, .. } = self.scheduler;
-        host.settings.backups.archives_logs()
+        let Scheduler { backups, .. } = self.scheduler;
+        backups.settings.archives_logs()
             && backups.archives.get_by_group(self.record.group).is_none()
             && self.place.archive().list_after("0").await.is_ok_and(|files| files.is_empty())
     }

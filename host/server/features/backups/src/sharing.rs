@@ -22,19 +22,20 @@ const WHOLE_FOLDERS_MAX: u32 = 32;
 /// first backups of a new cluster would otherwise count as those of an earlier release.
 pub async fn shares_data(backups: &Backups, host: &HostState) -> anyhow::Result<bool> {
     let Some(location) = &backups.root else { return Ok(false) };
-    if host.settings.backups.whole_files == Some(true) {
+    if backups.settings.whole_files == Some(true) {
         return Ok(false);
     }
-    let shares = *backups.shares.get_or_try_init(|| Box::pin(decide(location, host))).await?;
+    let shares =
+        *backups.shares.get_or_try_init(|| Box::pin(decide(location, host, backups.settings.whole_files))).await?;
     Ok(shares && host.directory.current().supports(ClusterFeature::ChunkedStates))
 }
 
 /// Decides whether the location gets shared files, and records that there. The setting `whole_files = false` comes
 /// first, then an earlier decision, and then what the location already contains.
-async fn decide(location: &Location, host: &HostState) -> anyhow::Result<bool> {
+async fn decide(location: &Location, host: &HostState, whole_files: Option<bool>) -> anyhow::Result<bool> {
     let place = records_location(location);
     let mut found = recorded_decision(&place).await?;
-    let shares = if host.settings.backups.whole_files == Some(false) {
+    let shares = if whole_files == Some(false) {
         true
     } else if let Some(shares) = found {
         shares

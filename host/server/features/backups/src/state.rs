@@ -1,4 +1,4 @@
-//! [`Backups`]: what this host has for the backups and archives that it writes by itself.
+//! [`Backups`]: what this host has for the backups and archives that it writes by itself, under one set of settings.
 
 use std::{
     sync::Arc,
@@ -6,7 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_config::settings::Settings;
+use telegraft_config::settings::BackupSettings;
 use telegraft_object_store::{Location, names::branch_location};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_server_cluster::machines::per_machine::PerMachine;
@@ -17,19 +17,21 @@ use tokio::sync::OnceCell;
 
 use crate::{
     archive_state::ArchiveLedger, branch::Branch, cluster_verdicts::ClusterVerdicts, modules::VerifiedModules,
-    needs::ArchiveNeeds, owners::Owners, timetable::Timetable, verdicts::Verdicts,
+    needs::ArchiveNeeds, owners::Owners, place::MachineLocation, timetable::Timetable, verdicts::Verdicts,
 };
 
 /// The longest pause before failed work in the location is tried again, unless `backups.interval` is shorter.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The backups and archives of a host.
+/// The backups and archives of a host. When their settings change, a new *generation* of this takes its place.
 pub struct Backups {
+    /// The settings of this generation. Its work must use these, because the live ones may be for another location.
+    pub(super) settings: BackupSettings,
+    /// Number of the generations that have worked before this one, since the host's start.
+    generation: u64,
     /// The location that `backups.folder` names, if any. Backups go to [`Self::location`].
     pub(super) root: Option<Location>,
     pub(super) branch: Branch,
-    /// Whether this host archives logs.
-    archives_logs: bool,
     /// Encrypt the secrets of webhooks in the cluster's records.
     pub keys: Arc<KeyFile>,
     /// The setting `backups.interval`.
@@ -50,18 +52,19 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Creates the backups of a host that has no machines yet.
+    /// Creates a generation that knows no machines yet.
     ///
     /// # Errors
     ///
     /// Fails if `backups.folder` cannot be used.
-    pub fn new(settings: &Settings, keys: Arc<KeyFile>) -> anyhow::Result<Arc<Self>> {
+    pub(super) fn new(settings: &BackupSettings, generation: u64, keys: Arc<KeyFile>) -> anyhow::Result<Arc<Self>> {
         Ok(Arc::new(Self {
-            root: Location::from_backups_setting(&settings.backups.folder)?,
-            branch: Branch::default(),
-            archives_logs: settings.backups.archives_logs(),
+            settings: settings.clone(),
+            generation,
+            root: Location::from_backups_setting(&settings.folder)?,
+            branch: Branch::new(&settings.folder),
             keys,
-            interval: settings.backups.interval,
+            interval: settings.interval,
             owners: Owners::default(),
             timetable: Timetable::default(),
             scheduler: Trigger::default(),
@@ -73,6 +76,13 @@ impl Backups {
             emptied_at: Mutex::new(None),
             shares: OnceCell::new(),
         }))
+    }
+
+    /// The name of the files that this host has not finished in a machine's `place`. A step of an earlier generation
+    /// may still be writing, so each has its own name, like another host.
+    pub(super) fn own_draft(&self, place: &MachineLocation, host: &HostState) -> String {
+        let draft = place.draft(host.id());
+        if self.generation == 0 { draft } else { format!("{draft}-{}", self.generation) }
     }
 
     /// The number of the [branch](crate::branch) that this host writes to; 0 if there is none. What is known of the files
@@ -93,7 +103,7 @@ impl Backups {
 
     /// Like [`Self::location`], but `None` unless this host archives logs.
     pub(super) fn archive_location(&self) -> Option<Location> {
-        if self.archives_logs { self.location() } else { None }
+        if self.settings.archives_logs() { self.location() } else { None }
     }
 
     /// Leaves the branch `seen`, which has a file of another history, for a new one.

@@ -87,7 +87,10 @@ impl BackupAttempt<'_> {
         let is_sharing = shares_data(self.backups, host).await?;
         let previous = if is_sharing { Some(self.read_previous(last.as_deref()).await?) } else { None };
         let reserve_bytes = host.reserve_bytes_for_copies();
-        let draft = place.location.begin_draft(&place.draft(host.id()), &host.settings.data_dir, reserve_bytes).await?;
+        let draft = place
+            .location
+            .begin_draft(&self.backups.own_draft(place, host), &host.settings.data_dir, reserve_bytes)
+            .await?;
         let draft = Arc::new(draft);
         let write = async {
             // The packs of that recipe are protected only since the draft exists. If there is a newer backup, they may
@@ -133,7 +136,7 @@ impl BackupAttempt<'_> {
     async fn write(&self, draft: &Arc<Draft>, last: Option<PreviousBackup>) -> anyhow::Result<Index> {
         let Some(last) = last else { return self.write_whole(draft).await };
         let packs = Packs::list(self.place).await?;
-        let own_draft = self.place.draft(self.host.id());
+        let own_draft = self.backups.own_draft(self.place, self.host);
         let removed = packs.remove_leftovers(self.place, &own_draft, &last.recipe, self.last_written_at, self.progress);
         if let Err(error) = removed.await {
             tracing::warn!(machine = self.record.name, error = chain(&*error), "unused chunks stay in backups.folder");

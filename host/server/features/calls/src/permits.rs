@@ -32,7 +32,7 @@ const BETWEEN_NAMES: &str = "the machine is getting another name";
 pub async fn guard_request(machine: &Machine, keys: &KeyFile, request: &Request) -> Result<AllowedRequest, Failure> {
     let allow = |directory: &ConfirmedDirectory, name: &str| {
         let keys = keys.current();
-        let allows_loopback = machine.host.settings.destinations.loopback;
+        let allows_loopback = machine.host.live_settings().destinations.loopback;
         Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
     decide_with_confirmed_directory(machine, allow).await.map_err(|why| Failure::NotNow(why.message))?
@@ -51,7 +51,7 @@ pub async fn missing_rules(
 ) -> Result<Vec<String>, Refusal> {
     let check = |directory: &ConfirmedDirectory, name: &str| {
         let keys = keys.current();
-        let allows_loopback = machine.host.settings.destinations.loopback;
+        let allows_loopback = machine.host.live_settings().destinations.loopback;
         let causes =
             Guard { machine: name, rules: &directory.rules, keys: &keys, allows_loopback }.missing_rules(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
@@ -79,7 +79,7 @@ pub async fn authorize_write(machine: &Machine, receiver: &str) -> Result<Caller
     // On an open host, a machine without grants of its own needs no confirmation, because there is nothing to revoke.
     let directory = host.directory.current();
     if let Ok(sender) = name_in(machine, &directory)
-        && !host.settings.access.required
+        && !host.live_settings().access.required
         && !directory.needs_confirmation(AccessKind::Machine, sender)
     {
         return caller(with_grants(sender, None), sender);

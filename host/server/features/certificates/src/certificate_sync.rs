@@ -1,7 +1,7 @@
 //! The controller that gives this host's client port the certificates and challenges of the directory.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -30,6 +30,8 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 pub struct CertificateLoader {
     store: Store,
     loaded: Mutex<BTreeMap<String, LoadedRecord>>,
+    /// The domains whose certificates are ordered, as of the last scan. Finding them reads all projects.
+    ordered: Mutex<Vec<DomainKey>>,
 }
 
 /// The record that the port has of a domain.
@@ -52,11 +54,20 @@ impl Controller for CertificateLoader {
     }
 
     fn keys(&self) -> Vec<DomainKey> {
-        self.store.domains()
+        // A domain that is no longer ordered gets a last step, which unloads it.
+        let mut keys: BTreeSet<DomainKey> = self.loaded.lock().keys().cloned().map(DomainKey).collect();
+        let ordered = self.store.domains();
+        keys.extend(ordered.iter().cloned());
+        *self.ordered.lock() = ordered;
+        keys.into_iter().collect()
     }
 
     async fn reconcile(&self, key: &DomainKey, _: &Progress) -> Result<Next> {
         let domain = &key.0;
+        if !self.ordered.lock().contains(key) {
+            self.unload(domain);
+            return Ok(Next::AtNextScan);
+        }
         self.load(domain).with_context(|| format!("the certificate of {domain} cannot be loaded"))?;
         self.warn_if_overdue(domain);
         Ok(Next::AtNextScan)
@@ -65,7 +76,7 @@ impl Controller for CertificateLoader {
 
 impl CertificateLoader {
     pub fn new(store: Store) -> Self {
-        Self { store, loaded: Mutex::default() }
+        Self { store, loaded: Mutex::default(), ordered: Mutex::default() }
     }
 
     /// One condition for each domain whose loaded certificate is missing or due.
@@ -92,6 +103,14 @@ impl CertificateLoader {
         let quiet_since = loaded.get(domain).map_or_else(Instant::now, |earlier| earlier.quiet_since);
         loaded.insert(domain.to_owned(), LoadedRecord { record, encrypted, quiet_since });
         Ok(())
+    }
+
+    /// Takes a domain away from the port. Its secret stays, so that it needs no new order if it returns.
+    fn unload(&self, domain: &str) {
+        if let Some(tls) = self.store.host.ports.client.tls() {
+            tls.names.remove(domain);
+        }
+        self.loaded.lock().remove(domain);
     }
 
     fn warn_if_overdue(&self, domain: &str) {

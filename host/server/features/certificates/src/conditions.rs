@@ -1,6 +1,6 @@
 //! What operators are told about public certificates: which ones are due, and which domains have none.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use telegraft_conditions::{
     Condition, Kind, Subject,
@@ -13,6 +13,7 @@ use telegraft_config::tls::pem::format_date;
 use telegraft_server_member::host::state::HostState;
 
 use crate::{
+    domains::{has_valid_file, ordered_domains},
     record::Record,
     store::{Store, ordering_obstacle},
 };
@@ -61,12 +62,6 @@ fn outlook(store: &Store, record: &Record) -> String {
     }
 }
 
-/// Whether `tls.public` has a certificate that the port presents if the ordered one is missing or has expired.
-fn has_valid_file(host: &HostState, domain: &str) -> bool {
-    let Some(tls) = host.ports.client.tls() else { return false };
-    tls.current().public.iter().any(|file| file.facts.covers(domain) && file.facts.expires > SystemTime::now())
-}
-
 fn format_time(seconds: u64) -> String {
     format_date(UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH))
 }
@@ -76,7 +71,7 @@ fn format_time(seconds: u64) -> String {
 pub fn uncovered_domains(host: &HostState) -> Vec<Condition> {
     let Some(tls) = host.ports.client.tls() else { return Vec::new() };
     let credentials = tls.current();
-    let ordered = &host.settings.tls.acme.domains;
+    let ordered = ordered_domains(host);
     let is_covered = |domain: &String| {
         ordered.contains(domain)
             || credentials.own.covers(domain)

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, anyhow};
 use futures::FutureExt as _;
 use instant_acme::{Key, Problem};
 use telegraft_conditions::kinds::projects::CERTIFICATE_ORDERS_FAILING;
+use telegraft_config::settings::AcmeSettings;
 use telegraft_directory::State;
 use telegraft_ports::chain;
 use telegraft_retry::Backoff;
@@ -22,6 +23,8 @@ use crate::{
 
 /// Interval at which the records are looked at. An operator may end a pause at any time by removing the record.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// The factor by which that interval is longer in a cluster that orders nothing, so that it stays idle.
+const IDLE_STRETCH: u32 = 3_600;
 /// Time limit of an attempt, unless the next one may begin earlier.
 const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(300);
 
@@ -36,6 +39,7 @@ impl Controller for CertificateOrders {
     fn spec(&self) -> Spec {
         Spec::new("certificate_orders", Scope::Cluster)
             .scan_every(SCAN_INTERVAL)
+            .scan_on_change(self.store.host.live.subscribe())
             .retry_pause_max(SCAN_INTERVAL)
             .stall_limit(2 * ATTEMPT_TIME_MAX)
             // The next attempt is minutes away, and another host should make it.
@@ -43,6 +47,10 @@ impl Controller for CertificateOrders {
             // An attempt outlasts its host's duty, because a CA issues only a few certificates for a name in a week.
             .cancellation(Cancellation::Never)
             .fails_as(&CERTIFICATE_ORDERS_FAILING)
+    }
+
+    fn scan_stretch(&self) -> u32 {
+        if self.store.settings().is_on() { 1 } else { IDLE_STRETCH }
     }
 
     fn keys(&self) -> Vec<DomainKey> {
@@ -106,7 +114,7 @@ impl CertificateOrders {
                 None => Key::generate_pkcs8()?.1.secret_pkcs8_der().to_vec(),
             };
         }
-        let pause = record.begin(store.settings(), store.now_s());
+        let pause = record.begin(&store.settings(), store.now_s());
         let command = store.put_command(&state, domain, &record)?;
         let writes = &store.directory.replica.writes;
         // Not forwarded: a domain's first record would overwrite that of a newer leader.
@@ -119,7 +127,9 @@ impl CertificateOrders {
     async fn run_attempt(&self, domain: &str, record: &mut Record, limit: Duration) -> Result<()> {
         let store = &self.store;
         tracing::info!(domain, attempt = record.attempts, "ordering a certificate");
-        let link = CaClient::new(&store.settings().url);
+        // The settings may change during the attempt, which stays with the CA that its record names.
+        let settings = AcmeSettings { url: record.asked.clone(), ..store.settings() };
+        let link = CaClient::new(&settings.url);
         // The library panics at a malformed URL in a CA's directory.
         let ordered = AssertUnwindSafe(order(store, link.clone(), domain, record)).catch_unwind();
         let outcome = match timeout(limit, ordered).await {
@@ -129,7 +139,7 @@ impl CertificateOrders {
         };
         match outcome {
             Ok(certificate) => {
-                record.succeed(certificate, store.settings());
+                record.succeed(certificate, &settings);
                 tracing::info!(domain, "the CA has issued a certificate");
                 Ok(())
             }

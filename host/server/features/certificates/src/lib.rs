@@ -4,6 +4,7 @@
 //!
 //! | file | owns |
 //! |---|---|
+//! | `domains` | which domains get a certificate |
 //! | `record` | what is known of a domain, and when its next attempt is due |
 //! | `store` | the records as secrets of the directory |
 //! | `driver` | the duty of making attempts, and the record of their outcomes |
@@ -16,6 +17,7 @@
 mod ca_client;
 mod certificate_sync;
 mod conditions;
+mod domains;
 mod driver;
 mod order;
 mod record;
@@ -36,10 +38,10 @@ use telegraft_server_outside::keys::KeyFile;
 
 use self::{certificate_sync::CertificateLoader, driver::CertificateOrders, store::Store};
 
-/// The certificates of `tls.acme.domains`.
+/// The certificates that the cluster orders.
 pub struct Certificates {
     keys: Arc<KeyFile>,
-    /// Set at the start, if there are such domains.
+    /// Set at the start.
     loader: OnceLock<Arc<CertificateLoader>>,
 }
 
@@ -58,11 +60,9 @@ impl Feature for Certificates {
             keys: self.keys.clone(),
             started_at: Instant::now(),
         };
-        if !store.settings().domains.is_empty() {
-            let loader = self.loader.get_or_init(|| Arc::new(CertificateLoader::new(store.clone())));
-            machines.controllers.start_shared(loader.clone());
-            machines.controllers.start(CertificateOrders::new(store));
-        }
+        let loader = self.loader.get_or_init(|| Arc::new(CertificateLoader::new(store.clone())));
+        machines.controllers.start_shared(loader.clone());
+        machines.controllers.start(CertificateOrders::new(store));
     }
 
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
@@ -77,7 +77,7 @@ impl Feature for Certificates {
         let due = self.loader.get().into_iter().flat_map(|loader| loader.conditions()).map(|due| due.subject);
         let unreadable = machines.controllers.failures_of(certificate_sync::NAME).into_iter().map(|one| one.subject);
         let domains: BTreeSet<_> = due.chain(unreadable).collect();
-        let help = "Domains of `tls.acme.domains` whose certificate is missing, or due for renewal.";
+        let help = "Domains whose certificate the cluster orders, and which is missing or due for renewal.";
         page.add_rows([("tls_certificates_due", help, domains.len() as u64)]);
     }
 }

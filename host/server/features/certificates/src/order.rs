@@ -19,7 +19,7 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duratio
 
 /// Orders a certificate with a new key.
 pub async fn order(store: &Store, link: CaClient, domain: &str, record: &Record) -> Result<Certificate> {
-    let url = &store.settings().url;
+    let url = &record.asked;
     let der = PrivatePkcs8KeyDer::from(record.account.clone());
     let key = Key::from_pkcs8_der(der.clone_key())?;
     // A CA that knows the key returns its account.

@@ -16,7 +16,7 @@ use telegraft_server_controllers::Key;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::KeyFile;
 
-use crate::record::Record;
+use crate::{domains::ordered_domains, record::Record};
 
 /// What the secrets have in the place of a machine's name.
 const OWNER: &str = "_acme";
@@ -34,7 +34,7 @@ pub struct Store {
     pub started_at: Instant,
 }
 
-/// One of `tls.acme.domains`.
+/// A domain whose certificate the cluster orders.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DomainKey(pub String);
 
@@ -66,12 +66,12 @@ pub fn secret<'s>(state: &'s State, domain: &str) -> Option<&'s Rule> {
 }
 
 impl Store {
-    pub fn settings(&self) -> &AcmeSettings {
-        &self.host.settings.tls.acme
+    pub fn settings(&self) -> AcmeSettings {
+        self.host.live_settings().tls.acme.clone()
     }
 
     pub fn domains(&self) -> Vec<DomainKey> {
-        self.settings().domains.iter().cloned().map(DomainKey).collect()
+        ordered_domains(&self.host).into_iter().map(DomainKey).collect()
     }
 
     /// Whether the cluster is still empty, and within its [delay](EMPTY_CLUSTER_DELAY).

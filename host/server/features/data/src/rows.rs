@@ -99,7 +99,7 @@ pub async fn progress(
         Refusal::new(Cause::NoSuchTarget, message).with_metadata(TABLE_MISSING_KEY, true)
     })?;
     let request_bytes_max =
-        requester.host.settings.requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
+        requester.host.live_settings().requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
     let orphans =
         if request.with_orphans { read_blocking(|| machine.reader.orphans(&progress.table))? } else { Vec::new() };
     Ok(ImportProgress { request_bytes_max, origin: machine.origin.clone(), takes_gaps: true, orphans, ..progress })
@@ -122,7 +122,7 @@ pub async fn import(
         requester.require_feature(ClusterFeature::OrphanRows, "imports of rows with --allow-orphans").await?;
     }
     let values = SqlValues { values }.encode_to_vec();
-    let bytes_max = requester.host.settings.requests.payload_bytes_max;
+    let bytes_max = requester.host.live_settings().requests.payload_bytes_max;
     if values.len() as u64 > bytes_max {
         return Err(Refusal::bad_call(format!(
             "the batch has {} bytes, and this host accepts {bytes_max} (requests.payload_bytes_max)",

@@ -134,7 +134,7 @@ impl Submission<'_> {
             // The record is largest when it is published.
             let Project { machines, owned, .. } = plan.claim.clone();
             plan.obstacles.extend((self.check_record)(host, &Project { machines, owned, ..plan.record.clone() }).err());
-            plan.notes.extend(oversized_route_notes(&plan.record, host.settings.requests.payload_bytes_max));
+            plan.notes.extend(oversized_route_notes(&plan.record, host.live_settings().requests.payload_bytes_max));
             let held_note = self.held_machine_note(&observed);
             if !plan.steps.is_empty() {
                 plan.notes.extend(held_note);

@@ -20,7 +20,7 @@ const CONCURRENT_LISTINGS_MAX: usize = 8;
 ///
 /// All branches count. After a fork, the cluster has its earlier backups in one place and its later ones in another.
 pub async fn of_host(host: &HostState, names: &BTreeSet<String>) -> Result<Vec<BackupSpan>> {
-    let folder = host.settings.backups.folder.clone();
+    let folder = host.live_settings().backups.folder.clone();
     let Some(root) = spawn_blocking(move || Location::from_backups_setting(&folder)).await?? else {
         return Ok(Vec::new());
     };

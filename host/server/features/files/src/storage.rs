@@ -120,7 +120,7 @@ pub fn resolve<'p>(
     let rules = &directory.rules;
     let owner = project.machines.iter().find(|one| rules.nearest(RuleKind::Secret, one, &storage.secret).is_some());
     let machine = owner.with_context(|| format!("none of its machines has the secret {:?}", storage.secret))?;
-    let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.settings.destinations.loopback };
+    let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.live_settings().destinations.loopback };
     let (reach, credentials) = guard.for_signing(&url, &storage.secret)?;
     Ok(Route::Bucket { storage, url, reach, credentials })
 }

@@ -29,6 +29,9 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The pauses after a confirmation has failed. Then the calls that still wait ask again.
 const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(100));
 
+/// The lifetime of confirmations on a host whose `access.revocation_time` is zero.
+const UNLIMITED_US: u64 = u64::MAX;
+
 /// A state of the directory that a majority has confirmed within `access.revocation_time`, or a later state. Use it for
 /// one decision, and do not keep it, because it does not expire by itself.
 pub struct ConfirmedDirectory {
@@ -62,8 +65,8 @@ pub struct Confirmations {
     directory: watch::Receiver<Arc<State>>,
     /// Whether no majority is ever asked.
     is_waived: bool,
-    /// How long a confirmation lasts, in microseconds; `None`: calls need none.
-    lifetime_us: Option<u64>,
+    /// How long a confirmation lasts, in microseconds; [`UNLIMITED_US`] if calls need none.
+    lifetime_us: AtomicU64,
     /// When the newest one began, in microseconds of the boot clock; 0 if there was none.
     newest_began_us: AtomicU64,
     /// Wakes [`Self::serve`] when a call needs a new confirmation.
@@ -76,6 +79,11 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
+fn lifetime_us(revocation_time: Duration) -> u64 {
+    // As for leases, this host's clock may be 10% slow.
+    if revocation_time.is_zero() { UNLIMITED_US } else { micros(revocation_time) / 10 * 9 }
+}
+
 fn now_us() -> Option<u64> {
     since_boot().ok().map(micros)
 }
@@ -84,12 +92,10 @@ impl Confirmations {
     /// Creates the confirmations of a host with this `access.revocation_time`. If that is zero, calls need no
     /// confirmation.
     pub fn new(revocation_time: Duration, directory: watch::Receiver<Arc<State>>) -> Self {
-        // As for leases, this host's clock may be 10% slow.
-        let lasts_us = (!revocation_time.is_zero()).then(|| micros(revocation_time) / 10 * 9);
         Self {
             directory,
             is_waived: false,
-            lifetime_us: lasts_us,
+            lifetime_us: AtomicU64::new(lifetime_us(revocation_time)),
             newest_began_us: AtomicU64::new(0),
             wanted: Notify::new(),
             renewed: Notify::new(),
@@ -100,6 +106,11 @@ impl Confirmations {
     /// without a cluster, and for the rescue of a host whose directory is quarantined.
     pub fn waived(directory: watch::Receiver<Arc<State>>) -> Self {
         Self { is_waived: true, ..Self::new(Duration::ZERO, directory) }
+    }
+
+    /// Follows a change of `access.revocation_time`. It also holds for the confirmations that exist.
+    pub(super) fn set_revocation_time(&self, revocation_time: Duration) {
+        self.lifetime_us.store(lifetime_us(revocation_time), SeqCst);
     }
 
     /// The newest confirmation. It covers the states of the directory that are read after this call.
@@ -140,7 +151,10 @@ impl Confirmations {
     }
 
     fn is_valid_at(&self, confirmed: Confirmation, now_us: u64) -> bool {
-        let Some(lasts_us) = self.lifetime_us else { return true };
+        let lasts_us = self.lifetime_us.load(SeqCst);
+        if lasts_us == UNLIMITED_US {
+            return true;
+        }
         let began_us = confirmed.began_us();
         let is_valid = began_us != 0 && now_us.saturating_sub(began_us) < lasts_us;
         if is_valid && now_us.saturating_sub(self.newest().began_us()) >= lasts_us / 2 {

@@ -45,8 +45,8 @@ impl DirectoryCopy {
         tokio::time::timeout_at(deadline.into(), states.wait_for(|state| wanted(state))).await.is_ok()
     }
 
-    /// Replaces the state.
-    pub fn replace(&self, state: Arc<State>) {
+    /// Replaces the state. `HostState::publish_directory` does that together with the settings.
+    pub(crate) fn replace(&self, state: Arc<State>) {
         let settings = (state.settings_version(), state.level);
         let removed = state.hosts.len() - state.present_hosts().count();
         self.state.send_replace(state);

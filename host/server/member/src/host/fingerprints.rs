@@ -4,7 +4,7 @@
 //! them, so that text must never change.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::atomic::{AtomicU64, Ordering::SeqCst},
 };
 
@@ -16,7 +16,10 @@ use telegraft_ports::Digest;
 use telegraft_proto::internal::KeyFingerprints;
 use telegraft_raft::NodeId;
 
-use super::shared_keys::{SHARED_KEYS, SharedKey};
+use super::{
+    live_settings::AppliedConfiguration,
+    shared_keys::{SHARED_KEYS, SharedKey},
+};
 
 /// The fields of an issuer that only say where this host gets the keys. A URL may also contain a secret.
 const KEY_SOURCE_FIELDS: [&str; 2] = ["keys_file", "keys_url"];
@@ -46,25 +49,52 @@ fn canonical_text(value: &Value) -> String {
 
 /// The fingerprints that this host tells the others.
 pub struct OwnFingerprints {
-    by_key: Mutex<BTreeMap<&'static str, Vec<u64>>>,
+    report: Mutex<Report>,
     /// Rises with each change. It is outside of the lock, because the sender of every frame reads it.
     version: AtomicU64,
+}
+
+/// What a host says of its configuration.
+#[derive(Default)]
+struct Report {
+    of_values: BTreeMap<&'static str, Vec<u64>>,
+    of_files: BTreeMap<&'static str, Vec<u64>>,
+    /// The version of the stored configuration to which the values belong.
+    stored_version: u64,
+    overridden: BTreeSet<&'static str>,
+    unusable: BTreeSet<String>,
+}
+
+/// The fingerprints of the shared keys that a host with these settings compares by their values.
+fn value_fingerprints(settings: &Settings) -> BTreeMap<&'static str, Vec<u64>> {
+    // Only the data folder's resolved path may be no Unicode, which JSON needs.
+    let settings = Settings { data_dir: Default::default(), ..settings.clone() };
+    let values = serde_json::to_value(&settings).unwrap_or_default();
+    let compared = SHARED_KEYS.iter().filter(|key| key.comparison.applies_to_value(&settings));
+    compared.filter_map(|key| Some((key.path, vec![fingerprint(value_of(&values, key.path)?)]))).collect()
 }
 
 impl OwnFingerprints {
     /// The fingerprints of the values in `settings`. Those of files follow when the files are read.
     pub fn new(settings: &Settings) -> Self {
-        // Only the data folder's resolved path may be no Unicode, which JSON needs.
-        let settings = Settings { data_dir: Default::default(), ..settings.clone() };
-        let values = serde_json::to_value(&settings).unwrap_or_default();
-        let compared = SHARED_KEYS.iter().filter(|key| key.comparison.applies_to_value(&settings));
-        let by_key = compared.filter_map(|key| Some((key.path, vec![fingerprint(value_of(&values, key.path)?)])));
-        Self { by_key: Mutex::new(by_key.collect()), version: AtomicU64::new(0) }
+        let report = Report { of_values: value_fingerprints(settings), ..Report::default() };
+        Self { report: Mutex::new(report), version: AtomicU64::new(0) }
+    }
+
+    /// Sets the fingerprints of the values, after the stored configuration has changed.
+    pub(super) fn set_values(&self, applied: &AppliedConfiguration) {
+        let of_values = value_fingerprints(&applied.effective.settings);
+        let mut report = self.report.lock();
+        report.of_values = of_values;
+        report.stored_version = applied.stored.version();
+        report.overridden.clone_from(&applied.effective.overridden);
+        report.unusable = applied.effective.unusable.keys().cloned().collect();
+        self.version.fetch_add(1, SeqCst);
     }
 
     /// Sets the fingerprints of a file's content: first of what the host uses, and then of what it also accepts.
     pub fn set_file(&self, key: &'static str, fingerprints: &[u64]) {
-        let previous = self.by_key.lock().insert(key, fingerprints.to_vec());
+        let previous = self.report.lock().of_files.insert(key, fingerprints.to_vec());
         if previous.as_deref() != Some(fingerprints) {
             self.version.fetch_add(1, SeqCst);
         }
@@ -75,10 +105,20 @@ impl OwnFingerprints {
         self.version.load(SeqCst)
     }
 
-    /// All fingerprints, as they are sent.
+    /// All fingerprints, and the stored keys that this host does not use, as they are sent.
     pub fn all(&self) -> Vec<KeyFingerprints> {
-        let by_key = self.by_key.lock();
-        by_key.iter().map(|(key, all)| KeyFingerprints { key: (*key).to_owned(), fingerprints: all.clone() }).collect()
+        let report = self.report.lock();
+        let compared = report.of_values.keys().chain(report.of_files.keys());
+        let mut keys: BTreeSet<&str> = compared.chain(&report.overridden).copied().collect();
+        keys.extend(report.unusable.iter().map(String::as_str));
+        let describe = |key: &str| KeyFingerprints {
+            key: key.to_owned(),
+            fingerprints: report.of_values.get(key).or_else(|| report.of_files.get(key)).cloned().unwrap_or_default(),
+            version: report.stored_version,
+            is_overridden: report.overridden.contains(key),
+            is_unusable: report.unusable.contains(key),
+        };
+        keys.into_iter().map(describe).collect()
     }
 }
 
@@ -95,7 +135,7 @@ pub fn differences(hosts: &BTreeMap<NodeId, Vec<KeyFingerprints>>) -> Vec<Condit
 fn difference(key: &SharedKey, hosts: &BTreeMap<NodeId, Vec<KeyFingerprints>>) -> Option<Condition> {
     let mut hosts_by_value: BTreeMap<&[u64], Vec<NodeId>> = BTreeMap::new();
     for (id, sent) in hosts {
-        if let Some(sent) = sent.iter().find(|sent| sent.key == key.path) {
+        if let Some(sent) = sent.iter().find(|sent| sent.key == key.path && !sent.fingerprints.is_empty()) {
             hosts_by_value.entry(&sent.fingerprints).or_default().push(*id);
         }
     }

@@ -6,6 +6,7 @@
 //! | `directory`, `confirmations` | this host's copy of the directory's state, and when it was last known to be current |
 //! | `condition`, `leading` | what hosts tell each other: clocks and disk space; how much this one leads, and whether it should |
 //! | `delays` | what is overdue or slow here, and whether other hosts would lead better |
+//! | `live_settings` | its own settings, completed with those that the cluster stores |
 //! | `shared_keys`, `fingerprints` | the configuration that must be equal on all hosts, and its comparison |
 //! | `memory`, `trace_export` | when memory is measured, and when spans are sent |
 //! | `backups` | what other hosts hear of its location of backups |
@@ -23,6 +24,7 @@ mod findings;
 pub mod fingerprints;
 pub mod hints;
 pub mod leading;
+pub mod live_settings;
 pub(crate) mod memory;
 mod outsiders;
 mod removal;

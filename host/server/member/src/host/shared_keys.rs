@@ -44,7 +44,7 @@ impl Comparison {
         match self {
             Always => true,
             WithAccessControl => settings.access.required,
-            WithAcme => !settings.tls.acme.domains.is_empty(),
+            WithAcme => settings.tls.acme.is_on(),
             FileContent => false,
         }
     }

@@ -1,15 +1,17 @@
 //! This host as a member of its cluster: who it is, what it knows of the other hosts, and its condition.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use telegraft_conditions::Condition;
-use telegraft_config::settings::{HostAddress, Settings};
-use telegraft_directory::{REPLICAS_DEFAULT, machine_name_mistake};
+use telegraft_config::settings::{FixedSettings, HostAddress, Settings};
+use telegraft_directory::{REPLICAS_DEFAULT, State, machine_name_mistake};
 use telegraft_machine::Limits;
 use telegraft_ports::Digest;
+use telegraft_proto::internal::KeyFingerprints;
 use telegraft_raft::NodeId;
 use telegraft_server_base::{
     disk::space::{Level, Space},
@@ -27,6 +29,7 @@ use super::{
     fingerprints::{self, OwnFingerprints},
     hints::Hints,
     leading::LeadershipState,
+    live_settings::LiveSettings,
     outsiders::Outsiders,
 };
 use crate::{
@@ -41,8 +44,10 @@ use crate::{
 
 /// The state of a host.
 pub struct HostState {
-    /// The host's settings.
-    pub settings: Settings,
+    /// The settings that never change while the host runs. [`Self::live_settings`] has the others.
+    pub settings: FixedSettings,
+    /// All settings, with those that the cluster stores.
+    pub live: Arc<LiveSettings>,
     /// The id of the host's data folder.
     pub folder_id: Id,
     /// The host's membership of its cluster.
@@ -81,7 +86,7 @@ pub struct HostState {
 }
 
 thread_safe!(
-    HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
+    HostState: settings, live, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
     space, delays, findings, clock, leading, hints, backups, fingerprints
 );
 
@@ -94,17 +99,19 @@ pub fn origin_to_number(origin: &str) -> u64 {
 impl HostState {
     /// Creates the state of a host that has not heard from any other.
     pub fn new(
-        settings: Settings,
+        live: Arc<LiveSettings>,
         folder_id: Id,
         member: Membership,
         address: HostAddress,
         ports: Arc<Ports>,
     ) -> Arc<Self> {
         let directory = DirectoryCopy::default();
+        let settings = live.own().settings;
         Arc::new(Self {
             confirmations: Arc::new(Confirmations::new(settings.access.revocation_time, directory.subscribe())),
             fingerprints: OwnFingerprints::new(&settings),
-            settings,
+            settings: settings.into(),
+            live,
             folder_id,
             member,
             address,
@@ -139,7 +146,21 @@ impl HostState {
         };
         let address = HostAddress { id: 1, client: "127.0.0.1:7400".into(), peer: "127.0.0.1:7401".into() };
         let ports = Arc::new(Ports::new(&settings));
-        Self::new(settings, Id::random(), member, address, ports)
+        Self::new(LiveSettings::new(settings.into()), Id::random(), member, address, ports)
+    }
+
+    /// All settings as they are now. Use them for one decision, and do not keep them.
+    pub fn live_settings(&self) -> Arc<Settings> {
+        self.live.current()
+    }
+
+    /// Makes a state of the directory the one that this host sees. Its stored configuration takes effect first.
+    pub fn publish_directory(&self, state: Arc<State>) {
+        if let Some(applied) = self.live.follow(&state.configuration) {
+            self.confirmations.set_revocation_time(applied.effective.settings.access.revocation_time);
+            self.fingerprints.set_values(&applied);
+        }
+        self.directory.replace(state);
     }
 
     /// The current name of a group's machine. Empty for the directory and for a dropped machine.
@@ -170,7 +191,7 @@ impl HostState {
         {
             return Refusal::bad_call(rule);
         }
-        let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
+        let directory = if self.live_settings().access.required { Arc::default() } else { self.directory.current() };
         Refusal::new(Cause::NoSuchTarget, directory.unknown_machine_message(name))
     }
 
@@ -182,9 +203,18 @@ impl HostState {
 
     /// One condition for each key that must be equal on all hosts, and differs among this host and its connected peers.
     pub fn configuration_differences(&self) -> Vec<Condition> {
+        fingerprints::differences(&self.configuration_reports())
+    }
+
+    /// What this host and its connected peers say of their configuration. A peer that has applied another version of
+    /// the stored keys is left out, so that a change that is under way is no difference.
+    pub fn configuration_reports(&self) -> BTreeMap<NodeId, Vec<KeyFingerprints>> {
+        let own = self.fingerprints.all();
+        let version = own.first().map(|key| key.version);
         let peers = self.peers.all();
         let connected = peers.iter().filter(|(_, peer)| peer.connected()).map(|(id, peer)| (*id, peer.fingerprints()));
-        fingerprints::differences(&connected.chain([(self.id(), self.fingerprints.all())]).collect())
+        let current = connected.filter(|(_, keys)| keys.first().map(|key| key.version) == version);
+        current.chain([(self.id(), own)]).collect()
     }
 
     /// This host's id.

@@ -59,8 +59,7 @@ pub async fn propose_checkpoints(
         return;
     }
     let pause = (interval / 4).clamp(CHECK_INTERVAL_MIN, CHECK_INTERVAL_MAX);
-    let backups = &host.settings.backups;
-    let mut schedule = Schedule::new(interval, backups.archives_logs().then_some(backups.log_interval), Instant::now());
+    let mut schedule = Schedule::new(interval, archived_after(&host), Instant::now());
     let mut applied = group.watch_applied();
     let mut leadership = group.watch_leadership();
     let mut next_check = Instant::now();
@@ -71,6 +70,7 @@ pub async fn propose_checkpoints(
         next_check = Instant::now() + pause;
         applied.mark_unchanged();
         leadership.mark_unchanged();
+        schedule.set_archived_after(archived_after(&host));
         let facts = gather_facts(&host, &group, &machine);
         // Followers keep the schedule too, so that elections do not postpone a checkpoint. A single replica has nothing
         // to compare with.
@@ -104,6 +104,12 @@ pub async fn propose_checkpoints(
             tracing::debug!(refusal = %chain(&refusal), "a checkpoint was not proposed");
         }
     }
+}
+
+/// The time after which this host archives entries; `None`: never.
+fn archived_after(host: &HostState) -> Option<Duration> {
+    let settings = host.live_settings();
+    settings.backups.archives_logs().then_some(settings.backups.log_interval)
 }
 
 /// Collects what the decision about a checkpoint depends on. `lacks_digests` says that not all voters can be expected

@@ -67,6 +67,11 @@ impl Schedule {
         Self { interval, archived_after, newest_checkpoint: 0, last_checkpoint_at: now, waiting: None }
     }
 
+    /// Follows a change of the settings of backups.
+    pub(super) fn set_archived_after(&mut self, archived_after: Option<Duration>) {
+        self.archived_after = archived_after;
+    }
+
     pub(super) fn note_proposal(&mut self, now: Instant) {
         self.last_checkpoint_at = now;
     }

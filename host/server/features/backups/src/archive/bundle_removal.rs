@@ -67,7 +67,7 @@ pub(super) struct BundleRemoval {
 
 impl BundleRemoval {
     pub fn new(backups: Arc<Backups>, host: Arc<HostState>) -> Self {
-        let pace = Pace::new(&host.settings.backups);
+        let pace = Pace::new(&backups.settings);
         // An earlier run of this host may have left bundles.
         Self { backups, host, pace, last_search: Mutex::new((Instant::now(), Remainder::Bundles)) }
     }
@@ -75,7 +75,7 @@ impl BundleRemoval {
     /// Whether it is time to list the bundles.
     fn is_search_due(&self) -> bool {
         let (searched_at, remainder) = *self.last_search.lock();
-        let interval = self.host.settings.backups.interval;
+        let interval = self.backups.settings.interval;
         let pause = match remainder {
             Remainder::LockedBundles => interval,
             Remainder::Nothing if !self.backups.archive_ledger.has_new_bundles.load(Relaxed) => {

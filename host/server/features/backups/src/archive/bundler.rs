@@ -104,7 +104,7 @@ async fn key_for(replica: &ArchivedReplica<'_>, entries: SegmentFile, number: u6
     });
     if let Some(key) = open_key.flatten() {
         // The other half of the numbers is for the bundles of this round.
-        let is_usable = key.created_at.elapsed() < Pace::new(&host.settings.backups).period
+        let is_usable = key.created_at.elapsed() < Pace::new(&replica.backups.settings).period
             && number < key.file.number + KEY_BUNDLES_MAX / 2;
         return Ok(is_usable.then_some(key));
     }
@@ -126,7 +126,7 @@ async fn write_bundle(backups: &Backups, host: &HostState, mut parts: Vec<Part<'
         let group = replica.machine.group.id;
         builder.add(group, &replica.place_id.name, key.file, &key.key, *segment, std::mem::take(file))?;
     }
-    let keys_end = SystemTime::now().checked_add(Pace::new(&host.settings.backups).period);
+    let keys_end = SystemTime::now().checked_add(Pace::new(&backups.settings).period);
     let (bundle, content) = builder.finish(keys_end.context("backups.interval is too long")?)?;
     ledger.has_new_bundles.store(true, Relaxed);
     place.create().await?;

@@ -56,11 +56,11 @@ impl LogArchiver {
             known.listed_at.take()
         });
         let trusted_listing_at = listed_at.flatten().filter(|at| self.trusts_listing(replica, record, *at));
-        let writer = SegmentWriter { replica, draft: replica.place.draft(self.host.id()) };
+        let writer = SegmentWriter { replica, draft: self.backups.own_draft(&replica.place, &self.host) };
         let outcome = writer.catch_up(trusted_listing_at, progress).await;
         let outcome = outcome.inspect_err(|_| self.backups.owners.note_failure())?;
         ensure!(!is_halted(&replica.machine), "the machine is halted on this host");
-        let next_look_at = Instant::now() + Pace::new(&self.host.settings.backups).retry_pause();
+        let next_look_at = Instant::now() + Pace::new(&self.backups.settings).retry_pause();
         replica.update(|known| {
             // Not at the first look: a machine that is about to replace another one has its name only for a moment.
             if outcome == CatchUp::NoBackup && known.lacks_backup {
@@ -81,7 +81,7 @@ impl LogArchiver {
     /// Hosts of earlier releases give no marks, and a host that steps in has got none from the owner.
     fn trusts_listing(&self, replica: &ArchivedReplica<'_>, record: &MachineRecord, listed_at: Instant) -> bool {
         matches!(replica.place.location, Location::Bucket(_))
-            && listed_at.elapsed() < self.host.settings.backups.interval
+            && listed_at.elapsed() < self.backups.settings.interval
             && self.host.directory.current().supports(ClusterFeature::LogBundles)
             && self.backups.owners.division(&self.host).is_own(record)
     }
@@ -95,7 +95,7 @@ impl Controller for LogArchiver {
             .scan_every(SCAN_INTERVAL)
             .scan_on_trigger(&self.backups.archive_ledger.segments_wanted)
             .concurrency(MACHINES_AT_ONCE)
-            .retry_pause_max(Pace::new(&self.host.settings.backups).retry_pause())
+            .retry_pause_max(Pace::new(&self.backups.settings).retry_pause())
             .stall_limit(STALL_LIMIT)
             // A thread that writes a draft would continue, and share the draft with the next step.
             .cancellation(Cancellation::Never)
@@ -132,7 +132,7 @@ impl Controller for LogArchiver {
 /// The first entry of a gap after the newest backup. A new gap does not count, because another host may still write the
 /// entries.
 pub(super) fn lasting_gap(machine: &Machine, known: &ArchiveProgress) -> Option<Index> {
-    let has_lasted = known.gap_since?.elapsed() >= machine.host.settings.backups.log_interval;
+    let has_lasted = known.gap_since?.elapsed() >= machine.host.live_settings().backups.log_interval;
     (has_lasted && known.has_gap()).then_some(known.restorable_through + 1)
 }
 
@@ -140,7 +140,7 @@ pub(super) fn lasting_gap(machine: &Machine, known: &ArchiveProgress) -> Option<
 fn handle_gap(machine: &Machine, needs: &ArchiveNeeds, known: &mut ArchiveProgress) {
     known.gap_since = known.has_gap().then(|| known.gap_since.unwrap_or_else(Instant::now));
     let Some(missing) = lasting_gap(machine, known) else { return };
-    let interval = machine.host.settings.backups.log_interval;
+    let interval = machine.host.live_settings().backups.log_interval;
     if known.gap_backup_requested_at.is_none_or(|asked| asked.elapsed() / GAP_BACKUP_INTERVALS >= interval) {
         known.gap_backup_requested_at = Some(Instant::now());
         needs.ask_for_backup(missing);

@@ -22,20 +22,20 @@ use telegraft_server_member::{
 use tonic::{Request, Response, Status};
 
 use super::replica::ArchivedReplica;
-use crate::state::Backups;
+use crate::{current::CurrentBackups, state::Backups};
 
 /// Maximum size of an answer, in bytes. A mark has a few numbers and a machine's name.
 const REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// Answers other hosts with this host's marks.
 pub struct MarksService {
-    backups: Arc<Backups>,
+    backups: Arc<CurrentBackups>,
     host: Arc<HostState>,
 }
 
 impl MarksService {
     /// The service for the peer port.
-    pub fn server(backups: Arc<Backups>, host: Arc<HostState>) -> ArchiveServer<Self> {
+    pub fn server(backups: Arc<CurrentBackups>, host: Arc<HostState>) -> ArchiveServer<Self> {
         ArchiveServer::new(Self { backups, host })
     }
 }
@@ -44,9 +44,10 @@ impl MarksService {
 impl Archive for MarksService {
     async fn marks(&self, request: Request<MarksRequest>) -> Result<Response<MarksReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        let branch = self.backups.branch();
+        let backups = self.backups.get();
+        let branch = backups.branch();
         let mark_of = |group: &u64| {
-            let (_, needs) = self.backups.archives.get_by_group(*group)?;
+            let (_, needs) = backups.archives.get_by_group(*group)?;
             let known = needs.progress.lock();
             if known.place.branch == branch { known.mark(*group) } else { None }
         };

@@ -39,7 +39,7 @@ use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::telemetry::page::Page;
 use telegraft_server_cluster::machines::{Machines, problems::Problems};
-use telegraft_server_controllers::Failure;
+use telegraft_server_controllers::{Controllers, Failure};
 
 pub(crate) use self::history::find_foreign_segment;
 use self::{
@@ -51,9 +51,9 @@ use self::{
 use crate::state::Backups;
 
 /// Starts the archiving of logs, if this host's configuration asks for it.
-pub(crate) fn start_controllers(backups: &Arc<Backups>, machines: &Machines) {
-    let Machines { host, running, controllers, .. } = machines;
-    if host.settings.backups.archives_logs() {
+pub(crate) fn start_controllers(backups: &Arc<Backups>, machines: &Machines, controllers: &Controllers) {
+    let Machines { host, running, .. } = machines;
+    if backups.settings.archives_logs() {
         controllers.start(Rounds::new(backups.clone(), host.clone(), running.clone()));
         controllers.start(LogArchiver { backups: backups.clone(), host: host.clone(), running: running.clone() });
     }

@@ -44,7 +44,7 @@ pub(super) struct Rounds {
 
 impl Rounds {
     pub fn new(backups: Arc<Backups>, host: Arc<HostState>, running: Arc<RunningMachines>) -> Self {
-        let pace = Pace::new(&host.settings.backups);
+        let pace = Pace::new(&backups.settings);
         Self { backups, host, running, pace, failed_at: Mutex::new(None) }
     }
 
@@ -112,7 +112,7 @@ impl Rounds {
 
     /// Whether the last bundle has failed, and not long ago.
     fn has_failed_lately(&self) -> bool {
-        let interval = self.host.settings.backups.log_interval;
+        let interval = self.backups.settings.log_interval;
         self.failed_at.lock().is_some_and(|at| at.elapsed() / FAILURE_REPORTED_INTERVALS < interval)
     }
 }
