@@ -12,6 +12,7 @@ mod calls;
 mod chat;
 mod cli;
 mod clocks;
+mod cluster_settings;
 mod connections;
 mod controllers;
 mod copies;

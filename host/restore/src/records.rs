@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use telegraft_directory::records;
 use telegraft_proto::{
     Selector,
-    internal::{ClusterRecords, RuleKind, SavedWebhook},
+    internal::{ClusterRecords, RuleKind, SavedWebhook, Setting},
 };
 
 use crate::plan::Plan;
@@ -18,10 +18,27 @@ pub fn restore_steps(plan: &Plan) -> Option<[ClusterRecords; 2]> {
     Some(split_around_machines(saved))
 }
 
+/// The stored keys of access control in a plan, which [`restore_steps`] leaves out. They are restored after everything
+/// else, because they may refuse the caller who restores them.
+pub fn access_configuration(plan: &Plan) -> ClusterRecords {
+    let Some(saved) = &plan.records else { return ClusterRecords::default() };
+    ClusterRecords {
+        cluster_id: saved.cluster_id.clone(),
+        name: saved.name.clone(),
+        configuration: saved.configuration.iter().filter(|key| is_access_key(key)).cloned().collect(),
+        ..ClusterRecords::default()
+    }
+}
+
+fn is_access_key(key: &Setting) -> bool {
+    key.name.starts_with("access.")
+}
+
 /// Splits records into those that machines need from their start, and those that need the machines. Templates are among
 /// the latter: a client's write would create an empty machine in the place of one that is still to be restored.
 fn split_around_machines(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
+    saved.configuration.retain(|key| !is_access_key(key));
     let last = ClusterRecords {
         endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
         rules: saved.rules.extract_if(.., |rule| rule.kind() == RuleKind::Project).collect(),

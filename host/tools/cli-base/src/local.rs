@@ -16,7 +16,7 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
-use telegraft_config::settings::{DEV_LOCK_FILE, HostAddress, KEYS, Key, Settings, Sources, load};
+use telegraft_config::settings::{DEV_LOCK_FILE, HostAddress, KEYS, Key, Settings, Sources, load, storable_keys};
 use telegraft_process::{Process, log_to};
 use telegraft_proto::v1::{HostInfo, Role};
 
@@ -100,7 +100,7 @@ impl LocalHost {
     fn write_config(&self) -> Result<(), Failure> {
         let write = || -> std::io::Result<()> {
             self.config.parent().map_or(Ok(()), fs::create_dir_all)?;
-            let text = toml::to_string(&self.settings).map_err(std::io::Error::other)?;
+            let text = config_text(&self.settings).map_err(std::io::Error::other)?;
             fs::write(&self.config, format!("# Rewritten whenever this cluster starts; do not edit.\n{text}"))
         };
         write().map_err(|error| Failure::usage(format!("cannot write {}: {error}", self.config.display())))
@@ -492,6 +492,24 @@ pub fn shared_variables(variables: &[(String, String)]) -> Vec<String> {
     let shared = KEYS.iter().filter(|key| !PER_HOST_KEYS.contains(&key.path)).map(Key::variable);
     let is_set = |name: &String| variables.iter().any(|(set, value)| set == name && !value.is_empty());
     shared.filter(|name| !name.starts_with("TELEGRAFT_TLS_") && is_set(name)).collect()
+}
+
+/// The text of a host's file. It leaves out the storable keys that have their defaults, because the file would override
+/// what `telegraft cluster config` stores.
+fn config_text(settings: &Settings) -> Result<String, toml::ser::Error> {
+    let mut values = toml::Value::try_from(settings)?;
+    let defaults = toml::Value::try_from(Settings::default())?;
+    for key in storable_keys() {
+        let Some((section, name)) = key.path.rsplit_once('.') else { continue };
+        let default = key.path.split('.').try_fold(&defaults, |table, part| table.get(part));
+        let table = section.split('.').try_fold(&mut values, |table, part| table.get_mut(part));
+        if let Some(table) = table.and_then(toml::Value::as_table_mut)
+            && table.get(name) == default
+        {
+            table.remove(name);
+        }
+    }
+    toml::to_string(&values)
 }
 
 /// The default settings, with those values from the environment that all hosts share.

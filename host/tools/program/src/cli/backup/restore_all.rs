@@ -222,7 +222,7 @@ pub async fn run<'p>(
         };
         Ok::<_, Failure>((outcomes, rest))
     };
-    let (mut outcomes, rest) = tokio::select! {
+    let (mut outcomes, mut rest) = tokio::select! {
         restored = restore => restored.map_err(|failure| with_advice(failure, &options))?,
         // The caller handles these signals too, but only this function knows the command that continues.
         () = signals.wait() => return Err(with_advice(Failure::refused("interrupted"), &options)),
@@ -239,6 +239,10 @@ pub async fn run<'p>(
     let names: Vec<&str> = plan.machines.iter().map(|one| &*one.name).collect();
     let among = Selector(if options.selector.is_empty() { "*" } else { options.selector });
     let mismatches = projects::compare(connection, &names, among).await;
+    // This is the last call, because the caller may have no permission afterwards.
+    if record_steps.is_some() && rest.is_none() {
+        rest = report.send(connection, &records::access_configuration(plan), options.replace).await.err();
+    }
     let records = record_steps.map(|_| report);
     Ok(RestoreReport {
         plan,

@@ -1,5 +1,6 @@
-//! `telegraft cluster`: creates a cluster, changes its hosts, and transfers leadership.
+//! `telegraft cluster`: creates a cluster, changes its hosts and its configuration, and transfers leadership.
 
+mod config;
 mod init_once;
 mod recover;
 pub mod repair;
@@ -28,6 +29,7 @@ use telegraft_proto::v1::{
 };
 
 use self::{
+    config::ConfigArgs,
     init_once::{InitOutcome, init_once},
     recover::{RecoverArgs, recover},
 };
@@ -64,6 +66,9 @@ start. Create their data folders first.")]
     Init(InitArgs),
     /// Show the hosts of the cluster
     Hosts,
+    /// Show or change the keys of the configuration that all hosts share, such as those of backups and access control
+    #[command(after_help = config::after_help())]
+    Config(ConfigArgs),
     /// Move the votes and the leadership of a host to others; it stays a member
     Drain(HostArgs),
     /// Let a drained host vote and lead again; returns when it has its votes
@@ -206,6 +211,7 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             with_backups_held(place, unless_stopped(Box::pin(restore), || Failure::refused(stopped))).await
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
+        ClusterCommand::Config(args) => config::run(&connection, args, output).await,
         ClusterCommand::Drain(HostArgs { id }) => change_host_and_print(&connection, *id, Change::Drain, output).await,
         ClusterCommand::Resume(HostArgs { id }) => {
             change_host_and_print(&connection, *id, Change::Resume, output).await
