@@ -38,7 +38,7 @@ static HOST: LazyLock<SocketAddr> = LazyLock::new(|| {
     let settings = load(&Sources { file: Some(file), ..Sources::default() }).expect("valid settings").settings;
     thread::spawn(move || {
         let _folder = folder;
-        telegraft_server::serve(settings).expect("the host runs");
+        telegraft_server::serve(settings.into()).expect("the host runs");
     });
     while TcpStream::connect(client).is_err() {
         thread::sleep(Duration::from_millis(10));

@@ -121,6 +121,8 @@ pub enum ClusterFeature {
     GeneralServices,
     /// Modules may import WASI 0.2.
     Wasi,
+    /// The directory stores the CAs of the hosts' certificates, and enrolls new hosts.
+    ManagedCertificates,
     /// A write can carry the time of its first attempt.
     FirstAttempts,
     /// The cluster stores keys of the hosts' configuration.
@@ -183,6 +185,7 @@ impl ClusterFeature {
             | Self::RecordedRestores
             | Self::GeneralServices
             | Self::Wasi
+            | Self::ManagedCertificates
             | Self::FirstAttempts
             | Self::StoredConfiguration => 13,
         }

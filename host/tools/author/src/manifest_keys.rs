@@ -4,8 +4,20 @@
 pub const MANIFEST_FILE: &str = "telegraft.toml";
 
 /// The keys of a manifest that describe a whole application, and not one module. `telegraft deploy` reads them.
-pub const APPLICATION_KEYS: [&str; 11] =
-    ["machines", "routes", "page", "sign_in", "files", "domains", "clients", "roles", "dev", "hosts", "environments"];
+pub const APPLICATION_KEYS: [&str; 12] = [
+    "machines",
+    "routes",
+    "page",
+    "sign_in",
+    "files",
+    "domains",
+    "clients",
+    "roles",
+    "dev",
+    "hosts",
+    "profile",
+    "environments",
+];
 
 /// The keys that describe a module, apart from `name`.
 pub const MODULE_KEYS: [&str; 8] = ["version", "language", "proto", "proto_root", "main", "out", "calls", "sql"];

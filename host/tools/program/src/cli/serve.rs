@@ -123,7 +123,7 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
     // The path is needed for a restart. It is determined now, because it is no longer known once an upgrade has
     // replaced the file.
     let program = std::env::current_exe();
-    match telegraft_server::serve(loaded.settings) {
+    match telegraft_server::serve(loaded) {
         Err(error) if error.is::<Restart>() => {
             // This writes the queued log lines, which `exec` would lose.
             drop(queue);

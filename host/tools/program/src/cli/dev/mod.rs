@@ -396,6 +396,10 @@ async fn suggestions(
     };
     let host = host_flag(cluster);
     let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
+    // Otherwise the suggested commands would go to the profile's cluster.
+    if std::env::var_os(telegraft_cli_base::profile::PROFILE_VARIABLE).is_some_and(|path| !path.is_empty()) {
+        lines.insert(0, "unset TELEGRAFT_PROFILE".to_owned());
+    }
     lines.extend(token_file(cluster).map(token::export_command));
     if has_project {
         lines.extend([
