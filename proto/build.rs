@@ -25,6 +25,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/projects.proto",
             "telegraft/v1/streams.proto",
             "telegraft/v1/configuration.proto",
+            "telegraft/v1/authorities.proto",
         ],
     ),
     (
