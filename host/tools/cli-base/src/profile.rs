@@ -211,8 +211,8 @@ impl Profile {
     }
 }
 
-/// The file that a user means by `path`.
-fn file_of(path: &Path) -> PathBuf {
+/// The file that a user means by `path`: a folder stands for its `profile.toml`.
+pub fn file_of(path: &Path) -> PathBuf {
     if path.is_dir() { path.join(PROFILE_FILE_NAME) } else { path.to_owned() }
 }
 

@@ -64,8 +64,9 @@ Examples:
   telegraft machine create orders --module kv.wasm create another machine, with a module
   telegraft cluster transfer-leader --to 2         make host 2 the leader
   telegraft module new my-poll --language rust     create a folder with your own module
-  telegraft certs create                           create certificates for TLS
-  telegraft serve --config host.toml               run one host of a real cluster
+  telegraft serve --create ./admin                 run the first host of a real cluster, with TLS and access control
+  telegraft --profile ./admin cluster invite       print a token for further hosts
+  telegraft serve --join TOKEN                     run each of these
   telegraft config > host.toml                     print a host's configuration, as a start for your own file
 
 Exit codes:
@@ -109,10 +110,14 @@ impl Global {
         }
         many::commands::check_prefix(matches)?;
         let (words, arguments) = many::commands::command_of(matches);
-        let needs_no_cluster = matches!(
-            words[..],
-            ["module", "new" | "build" | "update" | "example" | "sign" | "test" | "inspect"] | ["signer", "keygen"]
-        );
+        let needs_no_cluster = match command {
+            Command::Backup(args) => !args.calls_hosts(),
+            Command::Cluster(command) => !command.calls_hosts(),
+            _ => matches!(
+                words[..],
+                ["module", "new" | "build" | "update" | "example" | "sign" | "test" | "inspect"] | ["signer", "keygen"]
+            ),
+        };
         // `deploy` applies the options itself, because the project's file has a say.
         if needs_no_cluster || matches!(command, Command::Deploy(_)) {
             return Ok(Vec::new());
@@ -142,7 +147,7 @@ enum Command {
     /// Collect what is needed to look into a problem
     #[command(subcommand)]
     Debug(debug::DebugCommand),
-    /// Create a cluster, change its hosts, or transfer the leadership
+    /// Create a cluster, invite and change its hosts, set its configuration, or rotate its CAs
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Repair a host whose data is damaged
@@ -246,7 +251,7 @@ docs/operating/import.md explains it.")]
     /// Set, list and remove the secrets that hosts add to modules' HTTP calls
     #[command(subcommand)]
     Secret(secret::SecretCommand),
-    /// Create, renew and revoke certificates for TLS
+    /// Create, renew and revoke certificates, for clusters that do not manage their own
     #[command(subcommand)]
     Certs(certs::CertsCommand),
     /// Create, list and revoke tokens
@@ -514,6 +519,10 @@ mod tests {
             "cluster init --from main.tar",
             "restore main.tar --into main --replace --yes",
             "cluster hosts",
+            "cluster invite --expires 10m --out join.token",
+            "cluster profile new.toml",
+            "cluster recovery-file recovery.toml --new --name shop",
+            "cluster rotate-ca --peers",
             "cluster drain 2",
             "cluster resume 2",
             "cluster remove 2",

@@ -41,7 +41,9 @@ Examples:
   telegraft certs create --for-host db1=10.0.0.1,db1.example.com --for-host db2=10.0.0.2 --for-client alice
   telegraft certs create --for-host db3=10.0.0.3   later: another host, with the same CAs
 
-Nothing is ever overwritten. For a new key or other addresses, move the folder away and create it again, with the same name.")]
+Nothing is ever overwritten. For a new key or other addresses, move the folder away and create it again, with the same name.
+
+A cluster from `telegraft serve --create` needs none of this: its hosts create and renew their own certificates.")]
     Create(CreateArgs),
     /// Renew certificates, with the same keys, names and addresses
     #[command(after_help = "\

@@ -158,7 +158,8 @@ Examples:
     Set {
         /// The role's name
         name: String,
-        /// Of read, write, create, drop, sql, repair, inspect, modules, machines, backup, restore, hosts, audit, access
+        /// Of read, write, create, drop, sql, repair, inspect, modules, machines, backup, restore, hosts, audit, access,
+        /// join
         #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
         permissions: Vec<String>,
     },
@@ -190,7 +191,8 @@ impl Roles {
     }
 }
 
-fn parse_lifetime(text: &str) -> Result<Duration, String> {
+/// Parses the lifetime of a token.
+pub fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let time = humantime::parse_duration(text).ok().filter(|time| time.as_secs() > 0);
     time.ok_or_else(|| "write a time of at least one second, such as 30m, 12h or 90d".to_owned())
 }

@@ -98,6 +98,13 @@ pub struct BackupArgs {
     command: Option<BackupCommand>,
 }
 
+impl BackupArgs {
+    /// Whether the command calls a host, rather than working only on backups.
+    pub fn calls_hosts(&self) -> bool {
+        self.command.is_none() && self.from.is_none()
+    }
+}
+
 #[derive(Subcommand, Debug)]
 enum BackupCommand {
     /// Show what a backup contains; with --machine, one machine of a cluster's backup in detail

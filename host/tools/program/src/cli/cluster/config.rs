@@ -131,7 +131,7 @@ fn describe_exceptions(key: &StoredConfigurationKey, is_backup_folder_held: bool
 }
 
 /// `host 1`, or `hosts 1, 2`.
-fn name_hosts(ids: &[u64]) -> String {
+pub fn name_hosts(ids: &[u64]) -> String {
     let numbers: Vec<String> = ids.iter().map(u64::to_string).collect();
     format!("{} {}", if ids.len() == 1 { "host" } else { "hosts" }, numbers.join(", "))
 }

@@ -1,8 +1,12 @@
-//! `telegraft cluster`: creates a cluster, changes its hosts and its configuration, and transfers leadership.
+//! `telegraft cluster`: creates a cluster, changes its hosts, its configuration and its credentials, and transfers leadership.
 
+mod authorities;
 mod config;
 mod init_once;
+mod invite;
+mod profile;
 mod recover;
+mod recovery_file;
 pub mod repair;
 
 use std::{
@@ -24,14 +28,18 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_proto::v1::{
-    BalanceMachines, ChangeHost, ChangedHost, Healing, HostInfo, HostState, InitializedCluster, TransferLeadership,
-    TransferredLeadership, change_host::Change,
+    AuthorityList, BalanceMachines, ChangeHost, ChangedHost, Healing, HostInfo, HostState, InitializedCluster,
+    TransferLeadership, TransferredLeadership, change_host::Change,
 };
 
 use self::{
+    authorities::RotateArgs,
     config::ConfigArgs,
     init_once::{InitOutcome, init_once},
+    invite::InviteArgs,
+    profile::ProfileArgs,
     recover::{RecoverArgs, recover},
+    recovery_file::RecoveryFileArgs,
 };
 use crate::cli::{
     backup::{
@@ -52,7 +60,13 @@ const HOST_START_GRACE: Duration = Duration::from_secs(5);
 pub enum ClusterCommand {
     /// Create a cluster, with one host as its first member
     #[command(after_help = "\
-Example:
+`telegraft serve --create DIR` creates a cluster with TLS and access control, and needs no `cluster init`.
+
+To restore a lost cluster with its recovery file:
+  telegraft serve --recovery-file recovery.toml
+  telegraft cluster init --from /mnt/backups --profile recovery.toml --host ADDR
+
+To create a cluster without TLS, or with your own certificates:
   telegraft serve --data-dir a                        on the first host
   telegraft cluster init                              once
   telegraft serve --data-dir b --join HOST:7401       on each other host: the peer address of a member
@@ -64,8 +78,43 @@ Example:
 If the host's configuration lists the first hosts (`[[hosts]]`), those join automatically when they
 start. Create their data folders first.")]
     Init(InitArgs),
-    /// Show the hosts of the cluster
+    /// Create a token with which new hosts join
+    #[command(after_help = "\
+Examples:
+  telegraft cluster invite                       prints the token
+  telegraft serve --join TOKEN                   on each new host; or put it into TELEGRAFT_JOIN
+
+  telegraft cluster invite --expires 7d --out join.token
+  telegraft serve --join-token-file join.token
+
+Any number of hosts can join until the token expires. A member no longer needs it. `telegraft token list` shows the \
+invitations, and `telegraft token revoke` ends one.")]
+    Invite(InviteArgs),
+    /// Show the hosts of the cluster, and its CAs
     Hosts,
+    /// Write a profile: a file with the hosts' addresses, the client CA and your token
+    #[command(after_help = "\
+Examples:
+  telegraft cluster profile admin --profile admin                              updates it after hosts or the CA have changed
+  telegraft cluster profile ada.toml --profile admin --token-file ada.token    for another token
+  telegraft cluster profile new.toml --profile recovery.toml --host ADDR       creates a new admin token")]
+    Profile(ProfileArgs),
+    /// Write the file with which a lost cluster is restored from its backups
+    #[command(after_help = "\
+Examples:
+  telegraft cluster recovery-file recovery-2.toml        after a loss, a leak, or a new key of secrets
+  telegraft cluster recovery-file recovery.toml --new    for `telegraft serve --recovery-file`
+
+The file has the keys of secrets, the client CA with its key, and the admin token `recovery`. That token gets a new \
+secret once the file is written, so the previous file can no longer call the cluster.")]
+    RecoveryFile(RecoveryFileArgs),
+    /// Replace the cluster's CAs while it serves; returns when all hosts use the new ones
+    #[command(after_help = "\
+The cluster rotates its CAs by itself, long before they expire. Use this command if a CA's key may have leaked.
+
+A rotation waits for hosts that are down, and `telegraft cluster hosts` shows its state. If the command is interrupted, the \
+cluster completes the rotation by itself. Another rotation begins only after that, so the command is safe to repeat.")]
+    RotateCa(RotateArgs),
     /// Show or change the keys of the configuration that all hosts share, such as those of backups and access control
     #[command(after_help = config::after_help())]
     Config(ConfigArgs),
@@ -80,8 +129,11 @@ When the command has ended, stop the host. To use the computer again, start the 
     /// Replace a host that is down and has lost its data: removes it, so that a new host can take its place
     #[command(after_help = "\
 Example:
-  telegraft serve --join HOST:7401                    start host 2 with an empty data folder: it is refused
+  telegraft cluster invite                            prints a token
+  telegraft serve --join TOKEN                        start host 2 with an empty data folder: it is refused
   telegraft cluster replace 2                         now it joins, under a new id, and copies its data
+
+In a cluster without managed certificates, --join takes the peer address of a member instead.
 
 A majority of the hosts must be up without it. The command ends when other hosts or the new one have its votes. If a \
 host that is needed for that does not run, it says what is left to do; `telegraft status` exits with 0 when that is done.")]
@@ -136,6 +188,13 @@ the leader stays. A host that is stopped (SIGTERM, Ctrl-C) transfers its leaders
     TransferLeader(TransferArgs),
 }
 
+impl ClusterCommand {
+    /// Whether the command calls a host, rather than working only on files.
+    pub fn calls_hosts(&self) -> bool {
+        !matches!(self, Self::Recover(_) | Self::RecoveryFile(RecoveryFileArgs { new: true, .. }))
+    }
+}
+
 /// The argument of `telegraft cluster healing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
@@ -182,17 +241,22 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
     if let ClusterCommand::Recover(args) = command {
         return recover(args, output);
     }
+    if let ClusterCommand::RecoveryFile(args) = command {
+        return recovery_file::run(target, args, output).await;
+    }
     if let ClusterCommand::Init(InitArgs { name, once: true, .. }) = command {
         return print_once(init_once(target, name.as_deref(), output).await?, output);
     }
     let connection = target.connect().await?;
     match command {
-        ClusterCommand::Recover(_) => Ok(()),
+        ClusterCommand::Recover(_) | ClusterCommand::RecoveryFile(_) => Ok(()),
         ClusterCommand::Init(InitArgs { name, from: None, .. }) => {
             let created = init(&connection, name.clone()).await?;
             // The next command of a script needs a host that serves. If it does not, that command says why.
             let _ = connect_when_serving(target).await;
-            print_init(&created, output)
+            print_init(&created, output)?;
+            profile::print_next_steps(&connection.address, output);
+            Ok(())
         }
         ClusterCommand::Init(InitArgs { name, from: Some(place), restored, .. }) => {
             let restore = async {
@@ -208,9 +272,19 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             };
             let stopped =
                 "interrupted: run the command again. If it has created the cluster, it then says how to continue";
-            with_backups_held(place, unless_stopped(Box::pin(restore), || Failure::refused(stopped))).await
+            with_backups_held(place, unless_stopped(Box::pin(restore), || Failure::refused(stopped))).await?;
+            profile::print_next_steps(&connection.address, output);
+            Ok(())
         }
-        ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
+        ClusterCommand::Invite(args) => invite::run(&connection, args, output).await,
+        ClusterCommand::Hosts => {
+            let hosts = hosts(&connection).await?;
+            // Only a cluster with managed certificates has CAs to show.
+            let authorities = authorities::fetch(&connection).await.ok();
+            print_hosts(&hosts, authorities.as_ref(), output)
+        }
+        ClusterCommand::Profile(args) => profile::run(&connection, args, output).await,
+        ClusterCommand::RotateCa(args) => authorities::rotate(&connection, args, output).await,
         ClusterCommand::Config(args) => config::run(&connection, args, output).await,
         ClusterCommand::Drain(HostArgs { id }) => change_host_and_print(&connection, *id, Change::Drain, output).await,
         ClusterCommand::Resume(HostArgs { id }) => {
@@ -322,7 +396,10 @@ fn needed_operator_action(id: u64, change: Change, reply: &ChangedHost) -> Optio
         _ if change != Change::Replace => None,
         Some(other) => Some(format!("host {other} is down: start it, or replace it too")),
         None => (reply.awaits_host && reply.votes_left == 0).then(|| {
-            format!("no new host has joined in the place of host {id}: start one with an empty data folder and --join")
+            format!(
+                "no new host has joined in the place of host {id}: start one with an empty data folder and --join (with \
+                 managed certificates, `telegraft cluster invite` prints its token)"
+            )
         }),
     }
 }
@@ -376,7 +453,7 @@ async fn balance(connection: &Connection, output: Output) -> Result<(), Failure>
         Ok((moving > 0).then(|| format!("{} still moving", counted(moving.into(), "machine"))))
     };
     repeat_until_done(connection, "balancing the machines", "cluster hosts", step, output).await?;
-    print_hosts(&hosts(connection).await?, output)
+    print_hosts(&hosts(connection).await?, None, output)
 }
 
 /// Pauses or resumes healing, by which the cluster replaces the replicas of lost hosts, and prints the new state.
@@ -433,8 +510,8 @@ fn state_name(state: HostState) -> &'static str {
     }
 }
 
-/// Prints the cluster's hosts as a table or as JSON. The table has a column for certificates only if a host has one.
-fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
+/// Prints the cluster's hosts and CAs. The table has a column for certificates only if a host has one.
+fn print_hosts(hosts: &[HostInfo], authority_list: Option<&AuthorityList>, output: Output) -> Result<(), Failure> {
     if output.json {
         let hosts: Vec<Value> = hosts
             .iter()
@@ -447,7 +524,11 @@ fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
                 })
             })
             .collect();
-        return output.json(&json!({ "hosts": hosts }));
+        let mut result = json!({ "hosts": hosts });
+        if let Some(list) = authority_list {
+            result["authorities"] = authorities::to_json(list);
+        }
+        return output.json(&result);
     }
     let mut headings =
         vec!["host", "client address", "peer address", "state", "zone", "version", "replicas", "connection"];
@@ -473,6 +554,9 @@ fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
         table.add_row(cells.into_iter().chain(have_certificates.then(|| Cell::new(&host.certificate_name))));
     }
     output.print_table(&table);
+    if let Some(list) = authority_list {
+        authorities::print(list, output);
+    }
     Ok(())
 }
 

@@ -63,7 +63,8 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
         output.line("note: all machines are held, also new ones: they send no calls and no webhooks. Leave them so while the original runs.");
     } else {
         output.line("Done. Start this host. On each other host, move the data folder away and keep it, and start the host with an \
-                     empty one and --join: it joins as a new host.");
+                     empty one and --join: it joins as a new host. With managed certificates, `telegraft cluster invite` prints \
+                     the token for that.");
         HeldMachines::All.print(output);
     }
     Ok(())
