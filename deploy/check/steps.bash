@@ -62,6 +62,14 @@ create_work() {
   trap 'rm -rf --one-file-system "$work"' EXIT
 }
 
+# Unpacks the folder deploy of the newest release into $work/released, to check the upgrade of its installations.
+unpack_released() {
+  local commit
+  commit=$(sed -n 's/^RELEASES := .* //p' "$deploy/../Makefile")
+  mkdir "$work/released"
+  git -C "$deploy/.." archive "$commit" deploy | tar -x --strip-components 1 -C "$work/released"
+}
+
 # isolated FUNCTION: runs a function with processes, mounts, control groups and a network of its own. It cannot reach
 # this computer's network, and the kernel ends all that it has started when it ends.
 isolated() {

@@ -15,10 +15,16 @@ init:
   # to begin with a backup (`telegraft cluster init --from`).
   enabled: true
 
-# Without TLS and an admin token, whoever reaches a port has full access. docs/operating/containers.md shows how to create the secrets.
+# A new installation has TLS and access control, with certificates that its hosts manage. An upgrade keeps what an
+# installation has (docs/operating/containers.md).
 tls:
-  # The secret with client-ca.pem and peer-ca.pem, and for each pod POD.server.pem, POD.server.key, POD.peer.pem and
-  # POD.peer.key. It turns on TLS on all ports.
+  # The secret whose key recovery.toml has the recovery file. Empty: `helm install` generates NAME-generated-recovery.
+  # `helm template` and Argo CD cannot, so with them the hosts have no TLS unless you name a secret.
+  recoverySecret: ""
+  # Turn it off for a new installation without TLS, in which whoever reaches a port has full access.
+  generateRecoverySecret: true
+  # Instead of managed certificates: the secret with client-ca.pem and peer-ca.pem, and for each pod POD.server.pem,
+  # POD.server.key, POD.peer.pem and POD.peer.key. It turns on TLS on all ports.
   hostsSecret: ""
   # Only with the setting tls.require_client_cert: the secret with client.pem and client.key, for the job and for commands
   # in the hosts' pods.
@@ -36,11 +42,13 @@ tls:
     dnsNames: []
 
 access:
-  # The secret whose key `token` has the admin token. With it, calls need credentials.
+  # For a cluster without managed certificates: the secret whose key `token` has the admin token. With it, calls need
+  # credentials.
   adminTokenSecret: ""
 
 # Settings of all hosts, by their keys in `telegraft config`, for example `raft.heartbeat: 100ms` or
-# `web.trusted_proxies: [10.42.0.0/16]`. The chart sets shutdown.delay to 10s, unless you set it.
+# `web.trusted_proxies: [10.42.0.0/16]`. The chart sets shutdown.delay to 10s, unless you set it, and adds the
+# service's names to tls.names. A value here overrides that of `telegraft cluster config`.
 settings: {}
 
 # Whether a pod that has started is ready only when all its machines can do without the next host. That holds up updates and
@@ -54,7 +62,7 @@ terminationGracePeriodSeconds: 60
 env: []
 
 # Further volumes of the hosts' pods, and where they are mounted, in the form of a pod's `volumes` and `volumeMounts`.
-# For example the key that encrypts the secrets of modules (docs/operating/destinations.md):
+# For example, without managed certificates, the key that encrypts the secrets of modules (docs/operating/destinations.md):
 #   openssl rand -hex 32 | kubectl create secret generic telegraft-key --from-file=key=/dev/stdin
 #   volumes: [{ name: key, secret: { secretName: telegraft-key, defaultMode: 0440 } }]
 #   volumeMounts: [{ name: key, mountPath: /run/telegraft/key, readOnly: true }]
@@ -71,7 +79,7 @@ storage:
   # Empty: the default class.
   className: ""
 
-# Publishes the client port: pages, routes and calls. It needs access.adminTokenSecret. Add the controller's addresses to
+# Publishes the client port: pages, routes and calls. It needs access control. Add the controller's addresses to
 # the setting web.trusted_proxies, or routes take all callers for one.
 ingress:
   enabled: false

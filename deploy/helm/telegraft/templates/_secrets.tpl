@@ -1,11 +1,16 @@
 {{/*
-Whether the hosts have TLS: empty if not. The values of cert-manager may be missing, because `helm upgrade --reuse-values`
-does not add the defaults of a newer chart.
+Whether the hosts have certificates from a secret or from cert-manager: empty if not. The values of cert-manager may be
+missing, because `helm upgrade --reuse-values` does not add the defaults of a newer chart.
 */}}
-{{- define "telegraft.hasTls" -}}
+{{- define "telegraft.hasOwnCertificates" -}}
 {{- if and .Values.tls.hostsSecret (.Values.tls.certManager).enabled }}
 {{- fail "set only one of tls.hostsSecret and tls.certManager.enabled" }}
 {{- else if or .Values.tls.hostsSecret (.Values.tls.certManager).enabled }}true{{ end }}
+{{- end -}}
+
+{{/* Whether the client port has TLS: empty if not. */}}
+{{- define "telegraft.hasTls" -}}
+{{- if or (include "telegraft.hasOwnCertificates" .) (include "telegraft.recoverySecret" .) }}true{{ end }}
 {{- end -}}
 
 {{/* Whether cert-manager issues the certificate of the command line: empty if not. */}}
@@ -16,7 +21,18 @@ does not add the defaults of a newer chart.
 
 {{/* The variables with which the command line finds its credentials. */}}
 {{- define "telegraft.credentials" -}}
-{{- if include "telegraft.hasTls" . }}
+{{- if include "telegraft.hasGeneratedSecret" . }}
+- { name: TELEGRAFT_PROFILE, value: /run/telegraft/managed-recovery/profile.toml }
+{{- else if include "telegraft.recoverySecret" . }}
+- { name: TELEGRAFT_PROFILE, value: /run/telegraft/managed-recovery/recovery.toml }
+{{- else }}
+{{- include "telegraft.ownCredentials" . }}
+{{- end }}
+{{- end -}}
+
+{{/* The same without a recovery file. The command line refuses these variables beside a profile. */}}
+{{- define "telegraft.ownCredentials" -}}
+{{- if include "telegraft.hasOwnCertificates" . }}
 - { name: TELEGRAFT_CA, value: /run/telegraft/hosts/client-ca.pem }
 {{- end }}
 {{- if or .Values.tls.clientSecret (include "telegraft.issuesClient" .) }}
@@ -30,7 +46,10 @@ does not add the defaults of a newer chart.
 
 {{/* The settings of a host that come with the secrets. */}}
 {{- define "telegraft.secretSettings" -}}
-{{- if include "telegraft.hasTls" . }}
+{{- if include "telegraft.recoverySecret" . }}
+- { name: TELEGRAFT_RECOVERY_FILE, value: /run/telegraft/managed-recovery/recovery.toml }
+{{- end }}
+{{- if include "telegraft.hasOwnCertificates" . }}
 {{- range $port, $file := dict "CLIENT" "server" "HTTP" "server" "PEER" "peer" }}
 - { name: TELEGRAFT_TLS_{{ $port }}_CERT, value: "/run/telegraft/hosts/$(POD_NAME).{{ $file }}.pem" }
 - { name: TELEGRAFT_TLS_{{ $port }}_KEY, value: "/run/telegraft/hosts/$(POD_NAME).{{ $file }}.key" }
@@ -53,10 +72,12 @@ does not add the defaults of a newer chart.
 {{- end }}
 {{- end -}}
 
-{{/* Takes the chart's context as `root`. Unless `isHost` is set, the pod gets none of the hosts' keys. */}}
+{{/* Takes the chart's context as `root`. Unless `isHost` is set, the pod gets no key of a host's certificate. */}}
 {{- define "telegraft.secretVolumes" -}}
 {{- $values := .root.Values }}
-{{- range $volume, $secret := dict "hosts" $values.tls.hostsSecret "client" $values.tls.clientSecret "admin" $values.access.adminTokenSecret }}
+{{- $secrets := dict "hosts" $values.tls.hostsSecret "client" $values.tls.clientSecret "admin" $values.access.adminTokenSecret }}
+{{- $_ := set $secrets "managed-recovery" (include "telegraft.recoverySecret" .root) }}
+{{- range $volume, $secret := $secrets }}
 {{- if $secret }}
 - name: {{ $volume }}
   secret:

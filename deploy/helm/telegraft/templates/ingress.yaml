@@ -1,9 +1,10 @@
 {{- if (.Values.ingress).enabled }}
 {{- $name := include "telegraft.name" . }}
 {{- $settings := .Values.settings | default dict }}
-{{- $required := ternary (get $settings "access.required") (not (empty .Values.access.adminTokenSecret)) (hasKey $settings "access.required") }}
+{{- $hasToken := or .Values.access.adminTokenSecret (include "telegraft.recoverySecret" .) }}
+{{- $required := ternary (get $settings "access.required") (not (empty $hasToken)) (hasKey $settings "access.required") }}
 {{- if ne (toString $required) "true" }}
-{{- fail "an Ingress would give everyone full access to the cluster: set access.adminTokenSecret, and leave access.required on" }}
+{{- fail "an Ingress would give everyone full access to the cluster: leave access.required on, and without managed certificates set access.adminTokenSecret" }}
 {{- end }}
 {{- if not .Values.ingress.domains }}
 {{- fail "set ingress.domains to the `domains` of your projects" }}

@@ -1,5 +1,6 @@
 {{- $name := include "telegraft.name" . }}
-{{- $scheme := ternary "HTTP" "HTTPS" (empty (include "telegraft.hasTls" .)) }}
+{{- /* With managed certificates, the HTTP port also accepts plaintext. */}}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty (include "telegraft.hasOwnCertificates" .)) }}
 {{- $listen := ternary "0.0.0.0" "[::]" (eq (toString .Values.listenAddress) "0.0.0.0") }}
 {{- /* As a default in values.yaml, the limit could be below a user's own request or budget. */}}
 {{- $resources := deepCopy (.Values.resources | default dict) }}
@@ -20,6 +21,12 @@
 {{- /* Kubernetes sends SIGTERM while it only begins to remove the pod from the service. */}}
 {{- if not (or (hasKey $settings "shutdown.delay") (contains "TELEGRAFT_SHUTDOWN_DELAY" (toJson .Values.env))) }}
 {{- $_ := set $settings "shutdown.delay" "10s" }}
+{{- end }}
+{{- if include "telegraft.recoverySecret" . }}
+{{- $service := printf "%s.%s" $name .Release.Namespace }}
+{{- $names := list $name $service (print $service ".svc") (print $service ".svc." .Values.clusterDomain) }}
+{{- $furtherNames := get $settings "tls.names" | join "," | splitList "," | compact }}
+{{- $_ := set $settings "tls.names" (concat $names $furtherNames) }}
 {{- end }}
 {{- $readiness := "/readyz?sync&timeout=3s" }}
 {{- if eq (toString .Values.waitForMachines) "false" }}
