@@ -33,6 +33,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
         &[
             "telegraft/internal/v1/archive.proto",
             "telegraft/internal/v1/directory.proto",
+            "telegraft/internal/v1/enrollment.proto",
             "telegraft/internal/v1/entry.proto",
             "telegraft/internal/v1/peer.proto",
             "telegraft/internal/v1/records.proto",

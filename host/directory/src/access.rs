@@ -9,7 +9,10 @@ use telegraft_ports::{Code, Rejection, truncate_text};
 use telegraft_proto::internal::{AccessKind, AccessRecord, RotateToken};
 
 use crate::{
-    roles::{BUILT_IN_ROLES, Grant, Permission, built_in_permissions, check_machines, covering_patterns, is_role_name},
+    roles::{
+        ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, built_in_permissions, check_machines, covering_patterns,
+        is_role_name,
+    },
     rotation,
 };
 
@@ -47,6 +50,15 @@ pub fn kind_name(kind: AccessKind) -> &'static str {
 /// The key of a record, also in the directory's file.
 fn record_key(kind: AccessKind, name: &str) -> String {
     format!("{}/{name}", kind as i32)
+}
+
+/// The only grant of an invitation. No role can have this name, so it gives no permission.
+pub const INVITATION_GRANT: &str = "host:join";
+
+/// Whether a token is an invitation: one with which hosts can enroll, and which can do nothing else.
+#[must_use]
+pub fn is_invitation(token: &AccessRecord) -> bool {
+    token.grants == [INVITATION_GRANT]
 }
 
 fn invalid<T>(message: impl Into<String>) -> Result<T, Rejection> {
@@ -105,6 +117,20 @@ impl AccessRecords {
     /// its holder would be locked out.
     pub(crate) fn put(&mut self, record: AccessRecord) -> Result<(), Rejection> {
         self.check_record(&record)?;
+        self.add(record)
+    }
+
+    /// Like [`Self::put`], for an invitation, whose grant names no role.
+    pub(crate) fn put_invitation(&mut self, record: AccessRecord) -> Result<(), Rejection> {
+        if record.kind() != AccessKind::Token || !is_invitation(&record) {
+            return invalid("an invitation is a token that can only enroll hosts");
+        }
+        self.check_record(&AccessRecord { grants: vec![ADMIN_ROLE.to_owned()], ..record.clone() })?;
+        self.add(record)
+    }
+
+    /// Stores a valid record, unless it would replace a token or there are too many.
+    fn add(&mut self, record: AccessRecord) -> Result<(), Rejection> {
         let exists = self.get(record.kind(), &record.name).is_some();
         if record.kind() == AccessKind::Token && (exists || self.token(&record.key).is_some()) {
             let message = format!(

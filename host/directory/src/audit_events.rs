@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::internal::{
-    AccessKind, AccessRecord, AuditRecord, BeginAction, ChangeWebhook, DirectoryCommand, HostRecord, HostState, Limits,
-    RolloutRecord, SetHold, directory_command::Body,
+    AccessKind, AccessRecord, AuditRecord, BeginAction, ChangeCertificates, ChangeWebhook, DirectoryCommand,
+    HostRecord, HostState, Limits, RolloutRecord, SetHold, directory_command::Body,
 };
 
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
     audit::{AUDIT_OUTCOME_DONE, AuditEvent, actor_name},
     configuration_changes, deployments,
     features::ClusterFeature,
-    healing, restoration, restore_commands, resumption, rollouts, rotation, rules,
+    healing, managed_changes, restoration, restore_commands, resumption, rollouts, rotation, rules,
     state::State,
     templates,
 };
@@ -43,6 +43,10 @@ pub(crate) fn record_command(
         }
         Some(Body::ChangeConfiguration(_)) => {
             let events = configuration_changes::describe(before, state);
+            append_events(state, events, &base_record);
+        }
+        Some(Body::ChangeCertificates(ChangeCertificates { change: Some(change) })) => {
+            let events = managed_changes::describe(before, state, &change, reply);
             append_events(state, events, &base_record);
         }
         Some(body) => {
@@ -157,6 +161,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::StoreModule(_)
         | Body::FollowPlan(_)
         | Body::ChangeConfiguration(_)
+        | Body::ChangeCertificates(_)
         | Body::NoteUpload(_)
         | Body::RemoveModule(_)
         | Body::ReportWebhooks(_)

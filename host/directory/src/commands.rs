@@ -16,6 +16,7 @@ use crate::{
     features::ClusterFeature,
     former_names, healing, holds,
     machine_names::{NAME_BYTES_MAX, machine_name_mistake},
+    managed, managed_changes,
     placement::{balance, place_all, place_new, place_one, voter_count},
     restoration, restore_commands, restored_voters, resumption,
     roles::Permission,
@@ -94,6 +95,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::BeginRestore(begin) => restore_commands::begin(state, begin, command.actor),
         Body::EndRestore(end) => restore_commands::end(state, &end),
         Body::ChangeConfiguration(change) => configuration_changes::change(state, &change),
+        Body::ChangeCertificates(change) => managed_changes::change(state, change.change?),
         Body::SetHold(set) => Ok(holds::set(state, set)),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
         Body::ChangeWebhook(change) => webhooks::change(state, change),
@@ -208,11 +210,12 @@ fn admit_host(state: &mut State, host: HostRecord) -> Outcome {
             return refuse(Code::FailedPrecondition, message);
         }
         Some(known) => known.id,
-        None => id_for_new_host(state, &host)?,
+        None => id_for_new_host(state, &host).and_then(|id| managed::check_enrolled(state, &host).map(|()| id))?,
     };
     let old_state = state.hosts.get(&id).map_or(HostState::Invited, |known| known.state());
     let new_state = if old_state == HostState::Invited { HostState::Active } else { old_state };
     let certificate_name = name_to_record(state, id, &host.certificate_name)?;
+    managed::note_admission(state, &certificate_name);
     let record = HostRecord { id, state: new_state.into(), certificate_name, ..host };
     let reply = record.encode_to_vec();
     state.put_host(record);
@@ -268,6 +271,7 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         let ids: Vec<String> = state.present_hosts().map(|host| host.id.to_string()).collect();
         return refuse(Code::NotFound, format!("there is no host {id} (there are {})", ids.join(", ")));
     };
+    let earlier_record = host.clone();
     let from = host.state();
     let to = set.state();
     let has_other_active_host = state.active_hosts().any(|host| host.id != id);
@@ -306,6 +310,10 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         // it get replicas again.
         end_vacancy(state, id);
         healing::readmit_lost_host(state, id);
+    }
+    if to == HostState::Removed {
+        // Only a host that asks for its own replacement gives a reason.
+        managed::note_removal(state, &earlier_record, !set.reason.is_empty());
     }
     Ok(Bytes::new())
 }

@@ -12,6 +12,7 @@
 //! | `placement`, `candidates` | which hosts should have the replicas of a machine |
 //! | `planner`, `healing` | which replicas should move, given what hosts report; how a plan changes the records |
 //! | `certificates` | which peer certificate belongs to which member |
+//! | `managed`, `managed_changes` | the CAs of a cluster with managed certificates, and who may join it; their commands |
 //! | `commands` | what each command changes, and why it may be refused |
 //! | `machine_names` | which names a machine may have |
 //! | `roles` | permissions, built-in roles, and grants |
@@ -73,6 +74,8 @@ mod hosts;
 mod logins;
 mod machine;
 mod machine_names;
+mod managed;
+mod managed_changes;
 mod members;
 mod modules;
 mod placement;
@@ -102,7 +105,7 @@ mod tombstones;
 mod unfinished_restores;
 mod webhooks;
 
-pub use access::{AccessRecords, GRANTS_MAX, kind_name};
+pub use access::{AccessRecords, GRANTS_MAX, INVITATION_GRANT, is_invitation, kind_name};
 pub use audit::{AUDIT_OUTCOME_DONE, AUDIT_RECORDS_MAX, AuditLog};
 pub use audit_events::limits_detail;
 pub use cluster_modules::{check_prefix, prefix_covers};
@@ -116,6 +119,7 @@ pub use hosts::{GroupMembers, HostChangeRefusal, MembershipError, ReplicaAction,
 pub use logins::USER_BYTES_MAX;
 pub use machine::{Directory, command, command_by, command_for_tenant};
 pub use machine_names::machine_name_mistake;
+pub use managed::RECOVERY_TOKEN;
 pub use members::{LeaderView, Members, MembershipStep, first_leader};
 pub use modules::ModuleFiles;
 pub use prefix_quotas::{first_prefix, machines_charged_by};

@@ -239,6 +239,7 @@ impl Directory {
                 owed_hosts: next.owed_hosts.iter().copied().collect(),
                 unfinished_restores: next.unfinished_restores.all().cloned().collect(),
                 configuration: next.configuration.to_record(),
+                managed: next.managed.as_deref().cloned(),
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);

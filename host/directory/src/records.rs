@@ -34,6 +34,8 @@ pub const RECORDS_BYTES_MAX: u64 = 1 << 30;
 pub const WEBHOOK: &str = "webhook";
 /// The word for a key of the stored configuration.
 pub const CONFIGURATION_KEY: &str = "configuration key";
+/// The word for the client CA of a cluster with managed certificates.
+pub const CLIENT_AUTHORITY: &str = "client CA";
 pub(crate) const LIMIT: &str = "default limit";
 pub(crate) const TEMPLATE: &str = "template";
 
@@ -93,13 +95,15 @@ pub fn from_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecor
         });
         SavedWebhook { record: Some(record), positions: positions.collect(), ..SavedWebhook::default() }
     };
+    // An invitation names its cluster and hosts, so it would be of no use after a restore.
+    let lasting_access = state.access.records.values().filter(|record| !access::is_invitation(record));
     ClusterRecords {
         cluster_id: state.cluster_id.clone(),
         name: state.name.clone(),
         index: state.index,
         last_group: state.last_group,
         last_audit: state.audit.last_number(),
-        access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
+        access: lasting_access.map(|record| AccessRecord::clone(record)).collect(),
         rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
         default_limits: state.default_limits,
         webhooks: state.webhooks.values().map(|webhook| saved(webhook)).collect(),
@@ -107,6 +111,7 @@ pub fn from_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecor
         endings: state.tombstones.values().map(|ending| Ending::clone(ending)).collect(),
         revisions: saved_projects::revisions_to_back_up(state),
         configuration: state.configuration.to_list(),
+        client_authority: state.client_authority().cloned(),
         ..ClusterRecords::default()
     }
 }
@@ -139,6 +144,7 @@ pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
         )
         .chain(records.webhooks.iter().map(|_| WEBHOOK))
         .chain(records.configuration.iter().map(|_| CONFIGURATION_KEY))
+        .chain(records.client_authority.iter().map(|_| CLIENT_AUTHORITY))
         .chain(records.templates.iter().map(|_| TEMPLATE));
     let mut counts = BTreeMap::new();
     kinds.for_each(|kind| *counts.entry(kind.to_owned()).or_default() += 1);

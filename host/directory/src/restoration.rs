@@ -9,8 +9,8 @@ use prost::Message as _;
 use telegraft_ports::Rejection;
 use telegraft_proto::{
     internal::{
-        ChangeRules, ChangeTemplate, Limits, RestoreRecords, RevisionRecord, Rule, Setting, TemplateRecord,
-        WebhookProgress, WebhookRecord,
+        AccessKind, AccessRecord, ChangeRules, ChangeTemplate, Limits, RestoreRecords, RevisionRecord, Rule, Setting,
+        TemplateRecord, WebhookProgress, WebhookRecord,
     },
     v1::{Project, RestoredRecord, RestoredRecords, restored_record::Result as RestoreResult},
 };
@@ -20,6 +20,7 @@ use crate::{
     configuration::{ACCESS_REQUIRED_KEY, BACKUP_FOLDER_KEY},
     configuration_changes,
     features::ClusterFeature,
+    managed::RECOVERY_TOKEN,
     projects::project_of,
     records::{CONFIGURATION_KEY, LIMIT, TEMPLATE, WEBHOOK, displayed_kind},
     rules, saved_projects,
@@ -68,6 +69,28 @@ impl Restoration<'_> {
             result: result.into(),
             reason,
         });
+    }
+
+    /// Restores a token, a grant, a role or a signer. The token of this cluster's recovery file always stays, because
+    /// the caller may have no other.
+    fn restore_access(&mut self, record: AccessRecord) {
+        let known = self.state.access.get(record.kind(), &record.name);
+        let kind = access::kind_name(record.kind());
+        let is_recovery_token =
+            self.state.managed.is_some() && record.kind() == AccessKind::Token && record.name == RECOVERY_TOKEN;
+        if is_recovery_token && known.is_some_and(|known| known.key != record.key) {
+            let reason = "it belongs to another recovery file than this cluster's. If this cluster's file is outdated, \
+                          write a new one with `telegraft cluster recovery-file`";
+            self.results.push(RestoredRecord {
+                kind: kind.to_owned(),
+                name: record.name,
+                result: RestoreResult::Kept.into(),
+                reason: reason.to_owned(),
+            });
+            return;
+        }
+        let is_same = known.map(|known| is_recovery_token || *known == record);
+        self.restore_record(kind, record.name.clone(), is_same, |state| state.access.restore(record));
     }
 
     /// Restores one rule, and adds its result. The rule that defines a project is restored together with the project's
@@ -204,9 +227,7 @@ pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
 
     let mut restoration = Restoration { state, replace, results: Vec::new() };
     for record in access {
-        let is_same = restoration.state.access.get(record.kind(), &record.name).map(|known| *known == record);
-        let kind = access::kind_name(record.kind());
-        restoration.restore_record(kind, record.name.clone(), is_same, |state| state.access.restore(record));
+        restoration.restore_access(record);
     }
     for rule in rules {
         restoration.restore_rule(rule, &revisions);
@@ -250,7 +271,7 @@ pub(crate) fn detail(reply: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use telegraft_proto::internal::{AccessKind, AccessRecord, MachineRecord};
+    use telegraft_proto::internal::MachineRecord;
 
     use super::*;
 

@@ -68,6 +68,8 @@ pub struct State {
     pub default_limits: Option<internal::Limits>,
     /// The keys of the hosts' configuration that the cluster stores.
     pub configuration: StoredConfiguration,
+    /// The cluster's CAs, and the names that may join; `None` unless it has managed certificates.
+    pub managed: Option<Arc<internal::ManagedCertificates>>,
     /// Whether the cluster is a copy in which new machines need a release.
     pub holds_new_machines: bool,
     /// The restores of many machines that are not complete.
@@ -293,11 +295,13 @@ impl From<DirectoryState> for State {
             unfinished_restores,
             awaited_machines,
             configuration,
+            managed,
         } = from;
         let mut state =
             Self { cluster_id, name, level, last_group, default_limits, holds_new_machines, ..Self::default() };
         state.unfinished_restores = UnfinishedRestores::new(unfinished_restores, awaited_machines);
         state.configuration = configuration.unwrap_or_default().into();
+        state.managed = managed.map(Arc::new);
         state.is_healing_paused = is_healing_paused;
         state.lost_hosts = BTreeSet::from_iter(lost_hosts);
         state.owed_hosts = BTreeSet::from_iter(owed_hosts);
@@ -345,6 +349,7 @@ impl From<&State> for DirectoryState {
             unfinished_restores: state.unfinished_restores.all().cloned().collect(),
             awaited_machines: state.unfinished_restores.awaited_machines().cloned().collect(),
             configuration: state.configuration.to_record(),
+            managed: state.managed.as_deref().cloned(),
             audit: state.audit.after(0).cloned().collect(),
             webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),
         }
