@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use telegraft_server_access::credentials::Authenticator;
 use telegraft_server_api::Features;
+use telegraft_server_authorities::{AuthoritiesFeature, AuthorityStore};
 use telegraft_server_backups::{BackupsFeature, CurrentBackups};
 use telegraft_server_calls::Calls;
 use telegraft_server_certificates::Certificates;
@@ -23,6 +24,7 @@ pub fn create(
     host: &HostState,
     authenticator: Arc<Authenticator>,
     keys: Arc<KeyFile>,
+    authorities: AuthorityStore,
 ) -> anyhow::Result<(Vec<Arc<dyn Feature>>, Features)> {
     let http = Arc::new(Sender::default());
     let subscriptions = Subscriptions::new(&host.settings);
@@ -36,6 +38,7 @@ pub fn create(
         Arc::new(HealingFeature::default()),
         Arc::new(BackupsFeature { current: backups.clone(), live: host.live.clone() }),
         Arc::new(Access(authenticator)),
+        Arc::new(AuthoritiesFeature(authorities.clone())),
         certificates,
         Arc::new(Rollouts),
         deployments.clone(),
@@ -46,5 +49,5 @@ pub fn create(
         sign_in.clone(),
         files.clone(),
     ];
-    Ok((all, Features { subscriptions, calls, backups, deployments, sign_in, files }))
+    Ok((all, Features { subscriptions, calls, backups, deployments, sign_in, files, authorities }))
 }

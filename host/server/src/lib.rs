@@ -15,6 +15,7 @@ mod port_server;
 mod shutdown;
 
 pub use telegraft_server_access::jwt::{Keys as JwtKeys, UnverifiedJwt as ClaimedByJwt};
+pub use telegraft_server_authorities::setup::SetupMistake;
 pub use telegraft_server_base::telemetry::{recent::RecentLines, stderr::stderr_for_log};
 pub use telegraft_server_cluster::{
     membership::{joining::Restart, recovery},

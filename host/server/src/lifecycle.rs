@@ -4,16 +4,23 @@ use std::{
     path::{Path, PathBuf},
     sync::Arc,
     thread::JoinHandle,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context as _, bail};
 use futures::FutureExt as _;
-use telegraft_config::settings::{LoadedSettings, LogKind, Settings};
+use telegraft_config::{
+    managed::HostCertificates,
+    settings::{LoadedSettings, LogKind, Settings},
+};
 use telegraft_ports::{chain, memory::HOST};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
 use telegraft_server_access::{credentials::Authenticator, guard::Guard};
 use telegraft_server_api::{RelayedCalls, Services, waiting::WaitingServers, web::Web};
+use telegraft_server_authorities::{
+    AuthorityStore,
+    setup::{Setup, SetupContext},
+};
 use telegraft_server_backups::archive::rest::Archiver;
 use telegraft_server_base::{
     disk::diagnosis,
@@ -33,8 +40,12 @@ use telegraft_server_cluster::{
     membership::{
         displaced_folder::DisplacementWatch,
         duplicates,
+        enrollment::Enrollment,
         hosts::Hosts,
-        joining::{JoinContext, Restart, become_member, check_folder, own_address, own_record, until_folder_replaced},
+        joining::{
+            JoinContext, Restart, become_member, check_folder, own_address, own_record, save_identity,
+            until_folder_replaced,
+        },
         migration,
         newcomer::Newcomer,
         own_record::OwnRecord,
@@ -174,7 +185,7 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
     let (authenticator, keys) = read_credentials(&live, &controllers).await?;
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (Listeners { client, peer, http }, listeners) = bind_ports(&settings).await?;
-    let ports = Arc::new(Ports::new(&settings).with_tls(&settings, &controllers)?);
+    let ports = Arc::new(create_ports(&settings, &controllers)?);
     let mut lock = FolderLock::acquire(&settings.data_dir)?;
     // From here on, no disk that is mounted at the configured path can take the locked folder's place.
     settings.data_dir = lock.path().to_owned();
@@ -188,6 +199,20 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
         log_exposures(&live);
         start::refuse_unidentified_data(&settings.data_dir)?;
     }
+    if let Some(member) = stored_identity.as_ref().and_then(|identity| identity.member.as_ref()) {
+        // No credentials may be written to another host's folder.
+        check_folder(&settings, member)?;
+    }
+    let context = SetupContext {
+        live: &live,
+        ports: &ports,
+        keys: &keys,
+        lock: &mut lock,
+        identity: stored_identity.as_ref(),
+        controllers: &controllers,
+    };
+    let setup = Setup::prepare(context).await?;
+    authenticator.set_founding_tokens(setup.as_ref().map(Setup::founding_tokens).unwrap_or_default());
     // While the host waits to become a member, these servers say why.
     let address = own_address(&settings, settings.host_id)?.client;
     let (newcomer, mut newcomer_requests) =
@@ -202,12 +227,13 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
                 requests: &mut newcomer_requests,
                 peer_port: &ports.peer,
                 lock: &mut lock,
+                enrollment: setup.as_ref().map(|setup| setup as &dyn Enrollment),
                 stop: stop.clone(),
             };
             become_member(context, stored_identity).await?
         }
     };
-    let Some((member, identity)) =
+    let Some((member, mut identity)) =
         identity.and_then(|stored_identity| Some((stored_identity.member.clone()?, stored_identity)))
     else {
         // The host was told to stop before it became a member.
@@ -215,9 +241,20 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
     };
     // The folder may have been created only now.
     settings.data_dir = lock.path().to_owned();
-    check_folder(&settings, &member)?;
     if identity.recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
         bail!("`telegraft cluster recover` was interrupted on this host: run it again");
+    }
+    if let Some(setup) = &setup {
+        tokio::select! {
+            biased;
+            completed = setup.complete(&newcomer) => completed?,
+            () = stop.wait() => return Ok(()),
+            () = newcomer.report_waiting(systemd::SERVING_WAIT_MAX) => return Ok(()),
+        }
+        if !identity.has_credentials {
+            identity.has_credentials = true;
+            save_identity(&settings, &identity)?;
+        }
     }
     newcomer.mark_as_member(&member, newcomer_requests);
 
@@ -233,7 +270,8 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
         () = until_folder_replaced() => return Err(Restart.into()),
     }
     waiting.leave_peer_port().await;
-    let host = RunningHost::start(host.clone(), authenticator, keys, &identity, faults, controllers)
+    let authorities = setup.map_or_else(|| AuthorityStore::without_credentials(keys.clone()), |setup| setup.store());
+    let host = RunningHost::start(host.clone(), authenticator, keys, authorities, &identity, faults, controllers)
         .map_err(|error| successor::after_failed_start(&host, &identity, error))?;
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
@@ -258,6 +296,16 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
         log_exposures(&live);
     }
     host.serve(client, http, fault_inbox, stop, peer_server).await
+}
+
+/// Creates the ports with their TLS. Those of a managed host begin with certificates that nobody trusts, because its
+/// credentials may be in the data folder, which is not locked yet.
+fn create_ports(settings: &Settings, controllers: &Controllers) -> anyhow::Result<Ports> {
+    let ports = Ports::new(settings);
+    if !settings.tls.is_managed {
+        return ports.with_tls(settings, controllers);
+    }
+    ports.with_managed_tls(settings, controllers, &Arc::new(HostCertificates::provisional(SystemTime::now())?))
 }
 
 /// Returns at once if this host may start. A duplicate of another host never returns. A host that has found its log
@@ -323,6 +371,7 @@ impl RunningHost {
         host: Arc<HostState>,
         authenticator: Arc<Authenticator>,
         keys: Arc<KeyFile>,
+        authorities: AuthorityStore,
         identity: &Identity,
         faults: Faults,
         controllers: Controllers,
@@ -361,7 +410,7 @@ impl RunningHost {
             log_checks: LogChecks::new(host.clone()),
         };
         shared.start_controllers(&controllers);
-        let (all_features, features) = features::create(&host, authenticator.clone(), keys)?;
+        let (all_features, features) = features::create(&host, authenticator.clone(), keys, authorities)?;
         let machines = Machines::start(shared, logs, compiler.clone(), controllers, all_features)?;
         let directory = machines.directory.replica.writes.clone();
         let hosts = Hosts::new(machines.clone());
@@ -409,8 +458,12 @@ impl RunningHost {
     }
 
     /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started,
-    /// the host's other machines do not wait for it.
+    /// the host's other machines do not wait for it. The founder of a cluster with managed certificates also waits for the
+    /// first tokens, or it would tell the admin that they were revoked.
     async fn until_main(&self, newcomer: &Newcomer) {
+        while self.services.features.authorities.is_founding(&self.services.host.directory.current()) {
+            tokio::time::sleep(INTERVAL).await;
+        }
         while self.services.machines.running.main().is_none() {
             if let Some(failed) = self.services.machines.running.main_start_failure() {
                 if self.services.machines.running.has_others_than_main() {

@@ -16,6 +16,9 @@ pub const KINDS: &[&Kind] = &[
     &TLS_RENEWAL_DUE,
     &TLS_EXPIRY_IMMINENT,
     &TLS_EXPIRED,
+    &CREDENTIALS_NOT_STORED,
+    &CA_ROTATION_WAITING,
+    &HOST_NOT_ENROLLED,
     &PLAINTEXT_ACCEPTED,
     &HOST_EXPOSED,
     &CONFIGURATION_DIFFERS,
@@ -98,8 +101,8 @@ pub const TLS_FILES_UNUSABLE: Kind = Kind {
 pub const TLS_RENEWAL_DUE: Kind = Kind {
     name: "tls_renewal_due",
     severity: Severity::Warning,
-    summary: "A certificate or a CA in a host's TLS files should be replaced.",
-    action: "Replace it, for example with `telegraft certs renew`. The host needs no restart.",
+    summary: "A host's certificate or CA should be replaced.",
+    action: "Replace its file, for example with `telegraft certs renew`. If it is managed, check the host's clock and log.",
     runbook: "docs/operating/tls.md",
     alert_after: Duration::ZERO,
 };
@@ -108,8 +111,8 @@ pub const TLS_RENEWAL_DUE: Kind = Kind {
 pub const TLS_EXPIRY_IMMINENT: Kind = Kind {
     name: "tls_expiry_imminent",
     severity: Severity::Error,
-    summary: "A certificate or a CA in a host's TLS files is about to expire.",
-    action: "Replace it now, for example with `telegraft certs renew`. The host needs no restart.",
+    summary: "A host's certificate or CA is about to expire.",
+    action: "Replace its file now, for example with `telegraft certs renew`. If it is managed, check the host's clock and log.",
     runbook: "docs/operating/tls.md",
     alert_after: Duration::ZERO,
 };
@@ -118,10 +121,40 @@ pub const TLS_EXPIRY_IMMINENT: Kind = Kind {
 pub const TLS_EXPIRED: Kind = Kind {
     name: "tls_expired",
     severity: Severity::Critical,
-    summary: "A certificate or a CA in a host's TLS files has expired, so new connections fail.",
-    action: "Replace it now, for example with `telegraft certs renew`. The host needs no restart.",
+    summary: "A host's certificate or CA has expired, so new connections fail.",
+    action: "Replace its file now, for example with `telegraft certs renew`. If it is managed, check the host's clock and log.",
     runbook: "docs/operating/tls.md",
     alert_after: Duration::ZERO,
+};
+
+/// A host cannot read the directory's CAs, or cannot write them to its credentials folder.
+pub const CREDENTIALS_NOT_STORED: Kind = Kind {
+    name: "credentials_not_stored",
+    severity: Severity::Warning,
+    summary: "A host cannot store the cluster's current CAs, so their rotation does not end.",
+    action: "Make the host's credentials folder writable, and give it the same keys of secrets as the others.",
+    runbook: "docs/operating/tls.md",
+    alert_after: Duration::from_mins(5),
+};
+
+/// The hosts still trust an earlier peer CA, because a member does not use the current one.
+pub const CA_ROTATION_WAITING: Kind = Kind {
+    name: "ca_rotation_waiting",
+    severity: Severity::Warning,
+    summary: "The cluster still trusts an earlier peer CA, because a host may need it.",
+    action: "Start that host, remove its own peer certificate from its configuration, or remove it from the cluster.",
+    runbook: "docs/operating/tls.md",
+    alert_after: Duration::from_hours(1),
+};
+
+/// A cluster has moved to managed certificates, and a member has not.
+pub const HOST_NOT_ENROLLED: Kind = Kind {
+    name: "host_not_enrolled",
+    severity: Severity::Warning,
+    summary: "A host has no managed certificates, although its cluster has.",
+    action: "Restart the host with `--join` and a token from `telegraft cluster invite`.",
+    runbook: "docs/operating/tls.md",
+    alert_after: Duration::from_hours(1),
 };
 
 /// A port with TLS is still in the transition to it.

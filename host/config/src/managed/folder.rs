@@ -44,6 +44,9 @@ pub struct HostCredentials {
 pub struct Founding {
     /// The first admin tokens.
     pub tokens: Vec<FoundingToken>,
+    /// Whether the cluster has run without managed certificates, and so keeps its `access.required`.
+    #[serde(default)]
+    pub is_move: bool,
 }
 
 /// An admin token that the directory does not have yet.
@@ -108,6 +111,16 @@ impl CredentialsFolder {
     /// The file with the keys of secrets. It counts only if [`read`](Self::read) finds credentials.
     pub fn key_file(&self) -> PathBuf {
         self.0.join(KEY_FILE)
+    }
+
+    /// The path by which people know the folder.
+    pub fn name(&self) -> PathBuf {
+        anchor::name_of(&self.0)
+    }
+
+    /// Whether credentials were ever written completely. They may be damaged or unreadable.
+    pub fn has_host_file(&self) -> bool {
+        anchor::resolve(&self.0.join(HOST_FILE)).exists()
     }
 
     /// Reads the credentials. `None` if none were ever written completely.

@@ -73,6 +73,33 @@ impl HostCertificates {
         lifetime: Duration,
         now: SystemTime,
     ) -> anyhow::Result<Self> {
+        let no_peer_key = None;
+        Self::issue_with_peer_key(credentials, addresses, lifetime, now, no_peer_key)
+    }
+
+    /// Like [`issue`](Self::issue), but the peer certificate keeps its key. By that key, other hosts recognize this
+    /// host's open connections after they have stopped trusting the CA with which those began.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`issue`](Self::issue).
+    pub fn renew(
+        &self,
+        credentials: &HostCredentials,
+        addresses: &[String],
+        lifetime: Duration,
+        now: SystemTime,
+    ) -> anyhow::Result<Self> {
+        Self::issue_with_peer_key(credentials, addresses, lifetime, now, Some(&self.peer.key))
+    }
+
+    fn issue_with_peer_key(
+        credentials: &HostCredentials,
+        addresses: &[String],
+        lifetime: Duration,
+        now: SystemTime,
+        peer_key: Option<&Pem>,
+    ) -> anyhow::Result<Self> {
         ensure!(lifetime >= CERTIFICATE_LIFETIME_MIN, "certificates must last at least {CERTIFICATE_LIFETIME_MIN:?}");
         credentials.check_roles()?;
         let HostCredentials { name, client_authority, peer_authority, .. } = credentials;
@@ -90,7 +117,11 @@ impl HostCertificates {
         let server = client_signer
             .issue_with_validity(name, &with_local_addresses(addresses), Usage::Server, validity)
             .with_context(|| format!("no certificate can be issued for the addresses {addresses:?}"))?;
-        let peer = peer_authority.signer()?.issue_with_validity(name, &[], Usage::Peer, validity)?;
+        let peer_signer = peer_authority.signer()?;
+        let peer = match peer_key {
+            Some(key) => peer_signer.certify_peer_key(name, key, validity)?,
+            None => peer_signer.issue_with_validity(name, &[], Usage::Peer, validity)?,
+        };
 
         let reserved_name = [enrollment::SERVER_NAME.to_owned()];
         let for_enrollment = client_signer.issue_with_validity(name, &reserved_name, Usage::Server, validity)?;

@@ -314,7 +314,7 @@ fn a_credentials_folder_is_private_and_counts_only_when_it_is_complete() {
     assert_eq!(folder.read().unwrap(), None);
 
     let recovery = RecoveryFile::create("shop", SystemTime::now()).unwrap();
-    let founding = Some(Founding { tokens: vec![FoundingToken::new("recovery", &recovery.token)] });
+    let founding = Some(Founding { tokens: vec![FoundingToken::new("recovery", &recovery.token)], is_move: true });
     let first = HostCredentials { founding, ..create_credentials(SystemTime::now()) };
     folder.write(&first, &recovery.secret_keys).unwrap();
     assert_eq!(folder.read().unwrap().as_ref(), Some(&first));

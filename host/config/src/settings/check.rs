@@ -45,6 +45,7 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     check_listeners(settings, &mut findings);
     check_hosts(settings, &mut findings);
     settings.tls.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
+    settings.setup_mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     if settings.tls.acme.is_on() && settings.secrets.key_file.as_os_str().is_empty() {
         let other = if settings.tls.acme.domains.is_empty() { "tls.acme.url" } else { "tls.acme.domains" };
         let message = format!("must be set together with {other}: it encrypts the certificates' keys");

@@ -34,6 +34,10 @@ pub struct FixedTlsSettings {
     all: TlsSettings,
     /// Storable.
     pub acme: UseLiveSettings,
+    /// Storable.
+    pub certificate_lifetime: UseLiveSettings,
+    /// Storable.
+    pub names: UseLiveSettings,
 }
 
 /// The limits of requests, without the keys that the cluster may store.
@@ -46,7 +50,12 @@ pub struct FixedRequestSettings {
 impl From<Settings> for FixedSettings {
     fn from(all: Settings) -> Self {
         Self {
-            tls: FixedTlsSettings { all: all.tls.clone(), acme: UseLiveSettings },
+            tls: FixedTlsSettings {
+                all: all.tls.clone(),
+                acme: UseLiveSettings,
+                certificate_lifetime: UseLiveSettings,
+                names: UseLiveSettings,
+            },
             requests: FixedRequestSettings { all: all.requests.clone(), payload_bytes_max: UseLiveSettings },
             access: UseLiveSettings,
             backups: UseLiveSettings,

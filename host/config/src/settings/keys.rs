@@ -57,7 +57,11 @@ keys! {
     "cluster", cluster, text, "NAME", "Name of the cluster that is created with this host";
     "host_id", host_id, count, "ID", "Id of this host in `hosts`, 1 if it is not set; 0 if `hosts` is empty";
     "zone", zone, text, "NAME", "Zone of this host: hosts in one zone may fail together, so replicas are placed in different ones";
-    "join", join, texts, "ADDR,…", "Peer addresses of members of the cluster that this host joins";
+    "create", create, path, "DIR", "Create a cluster with TLS and access control, and write the admin's profile and the recovery file to this folder";
+    "join", join, texts, "TOKEN|ADDR,…", "Join token from `telegraft cluster invite`, or peer addresses of members of the cluster that this host joins";
+    "join_token_file", join_token_file, path, "FILE", "File with a join token; a member needs it no longer";
+    "recovery_file", recovery_file, path, "FILE", "Recovery file from which a host without a cluster takes its credentials, for `telegraft cluster init` or `join`";
+    "credentials_dir", credentials_dir, path, "DIR", "Folder for the cluster's CAs and the key of secrets; empty: `credentials` in data_dir";
     "data_dir", data_dir, path, "DIR", "Folder for the log, the databases and the module cache";
     "log", log, log_kind, "KIND", "Where log entries are kept: rocksdb, or memory (for tests; lost at exit)";
     "memory_max", memory_max, size, "SIZE", "Memory that this host may use; 0: the limit of its container, or else the memory of its computer";
@@ -70,6 +74,8 @@ keys! {
     "tls.folder", tls.folder, path, "DIR", "This host's folder from `telegraft certs create`: TLS on all ports, with its files for those that are not set";
     "tls.require_client_cert", tls.require_client_cert, boolean, "BOOL", "Refuse clients without a certificate of a CA in tls.client.ca";
     "tls.expiry_alarm", tls.expiry_alarm, duration, "TIME", "Time before a certificate's expiry at which the host raises a warning; at most a quarter of its life";
+    "tls.certificate_lifetime", tls.certificate_lifetime, duration, "TIME", "Time for which a managed certificate is valid; the host renews it after half to two thirds of that";
+    "tls.names", tls.names, texts, "NAME,…", "Further DNS names and IP addresses in the managed certificates for clients, such as a load balancer's";
     "tls.client.cert", tls.client.cert, path, "FILE", "Certificate that the client port presents";
     "tls.client.key", tls.client.key, path, "FILE", "Private key of tls.client.cert";
     "tls.client.ca", tls.client.ca, path, "FILE", "CAs of clients' certificates, and their revocation lists";

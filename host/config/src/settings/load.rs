@@ -10,6 +10,7 @@ use super::{
     Settings, check, format_size,
     keys::{Input, KEYS, Key},
     memory::BUDGET_MIN,
+    setup::without_join_tokens,
 };
 
 /// The sources of the settings.
@@ -162,6 +163,8 @@ pub fn load(sources: &Sources) -> Result<LoadedSettings, Mistakes> {
         let message = format!("must be at least {}, or 0 for all that is available", format_size(BUDGET_MIN));
         mistakes.push(Mistake { key: "memory_max".to_owned(), message });
     }
+    mistakes.extend(settings.separate_join_token().map(|message| Mistake { key: "join".to_owned(), message }));
+    settings.fit_to_managed_certificates(|key| origins.contains_key(key));
     settings.fit_to_memory(|key| origins.contains_key(key));
     settings.fit_shutdown_to_network(|key| origins.contains_key(key));
     // The default of the alarm must stay above `disk.free_min`, so that the warning comes before writes are refused.
@@ -174,6 +177,9 @@ pub fn load(sources: &Sources) -> Result<LoadedSettings, Mistakes> {
             let key = finding.keys.first().copied().unwrap_or("settings").to_owned();
             mistakes.push(Mistake { key, message: finding.message });
         }
+    }
+    for mistake in &mut mistakes {
+        mistake.message = without_join_tokens(&mistake.message);
     }
     if mistakes.is_empty() { Ok(LoadedSettings { settings, origins, warnings }) } else { Err(Mistakes(mistakes)) }
 }

@@ -3,7 +3,8 @@
 //! has the rules for a whole configuration, `units` parses and prints durations and sizes.
 //!
 //! The sources, in order of precedence: a flag of `telegraft serve`, a `TELEGRAFT_…` variable, the
-//! TOML file, the value that the cluster has `stored`, the default. `fixed` has the settings without the storable keys.
+//! TOML file, the value that the cluster has `stored`, the default. `fixed` has the settings without the storable keys,
+//! and `setup` what follows from managed certificates.
 
 mod access;
 mod check;
@@ -15,6 +16,7 @@ mod load;
 mod memory;
 mod outside;
 mod overload;
+mod setup;
 mod shutdown;
 mod stored;
 mod telemetry;
@@ -35,6 +37,7 @@ pub use keys::{KEYS, Key};
 pub use load::{LoadedSettings, Mistake, Mistakes, Origin, Sources, load};
 pub use outside::{DestinationSettings, SecretSettings};
 pub use overload::OverloadSettings;
+pub use setup::JoinTokenText;
 pub use shutdown::ShutdownSettings;
 pub use stored::{EffectiveSettings, storable_keys};
 pub use telemetry::{LogFormat, TelemetrySettings};
@@ -53,6 +56,17 @@ pub struct Settings {
     pub zone: String,
     /// Peer addresses of members of the cluster that this host joins.
     pub join: Vec<String>,
+    /// The join token that was among the items of the key `join`.
+    #[serde(skip)]
+    pub join_token: JoinTokenText,
+    /// File with a join token. Empty: none.
+    pub join_token_file: PathBuf,
+    /// Folder for the operator's files of the cluster that this host creates. Empty: it creates none by itself.
+    pub create: PathBuf,
+    /// The recovery file from which a host without a cluster takes its credentials. Empty: none.
+    pub recovery_file: PathBuf,
+    /// Folder with the host's managed credentials. Empty: see [`Self::credentials_folder`].
+    pub credentials_dir: PathBuf,
     /// Folder of the log, the machines' databases and the module cache. Relative to the working directory.
     pub data_dir: PathBuf,
     /// The storage of the log.
@@ -451,6 +465,11 @@ impl Default for Settings {
             host_id: 0,
             zone: String::new(),
             join: Vec::new(),
+            join_token: JoinTokenText::default(),
+            join_token_file: PathBuf::new(),
+            create: PathBuf::new(),
+            recovery_file: PathBuf::new(),
+            credentials_dir: PathBuf::new(),
             data_dir: "data".into(),
             log: LogKind::Rocksdb,
             memory_max: 0,

@@ -14,6 +14,7 @@ pub struct DestinationSettings {
 /// How secrets are encrypted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SecretSettings {
-    /// File with the keys, outside the data folder. Empty: this host can neither set nor use secrets.
+    /// File with the keys, outside the data folder. A host with managed certificates has one in its credentials folder
+    /// by default. Empty: this host can neither set nor use secrets.
     pub key_file: PathBuf,
 }

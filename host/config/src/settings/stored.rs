@@ -61,6 +61,8 @@ const STORABLE_GROUPS: &[&[&str]] = &[
     &["heal.after"],
     &["requests.payload_bytes_max"],
     &[ACME_URL_KEY, "tls.acme.domains", "tls.acme.retry_time"],
+    &["tls.certificate_lifetime"],
+    &["tls.names"],
     &["web.allowed_origins"],
     &["web.allowed_names"],
     &["web.trusted_proxies"],

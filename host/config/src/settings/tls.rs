@@ -33,6 +33,14 @@ pub struct TlsSettings {
     /// Time before a certificate's expiry at which the host raises a warning, unless a quarter of its life is less.
     #[serde(serialize_with = "units::serialize_duration")]
     pub expiry_alarm: Duration,
+    /// Whether the host has managed certificates, or is about to get them. This is no key: see `setup`.
+    #[serde(skip)]
+    pub is_managed: bool,
+    /// Time for which a managed certificate is valid.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub certificate_lifetime: Duration,
+    /// Further DNS names and IP addresses in the managed server certificate.
+    pub names: Vec<String>,
     /// The port for clients.
     pub client: PortTlsSettings,
     /// The port for other hosts, and the connections to them.
@@ -93,7 +101,7 @@ impl Default for AcmeSettings {
 /// TLS on one port. An empty path is not set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PortTlsSettings {
-    /// The port's certificate, followed by those of intermediate CAs. Without one the port has no TLS.
+    /// The port's certificate, followed by those of intermediate CAs. Without one, only a managed port has TLS.
     pub cert: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
@@ -101,6 +109,9 @@ pub struct PortTlsSettings {
     pub ca: PathBuf,
     /// What becomes of connections without TLS.
     pub plaintext: Plaintext,
+    /// Whether the host has managed certificates. Only [`TlsSettings::ports`] sets it.
+    #[serde(skip)]
+    pub is_managed: bool,
 }
 
 /// What a port with a certificate does about connections without TLS.
@@ -122,6 +133,9 @@ impl Default for TlsSettings {
             folder: PathBuf::new(),
             require_client_cert: false,
             expiry_alarm: Duration::from_secs(30 * 86_400),
+            is_managed: false,
+            certificate_lifetime: Duration::from_secs(30 * 86_400),
+            names: Vec::new(),
             client: PortTlsSettings::default(),
             peer: PortTlsSettings::default(),
             http: PortTlsSettings::default(),
@@ -138,6 +152,11 @@ fn is_set(path: &Path) -> bool {
 impl PortTlsSettings {
     /// Whether the port has TLS.
     pub fn is_on(&self) -> bool {
+        self.is_managed || self.has_certificate_file()
+    }
+
+    /// Whether the port presents a certificate from a file.
+    pub fn has_certificate_file(&self) -> bool {
         is_set(&self.cert)
     }
 
@@ -151,7 +170,7 @@ impl TlsSettings {
     /// The settings of the client port, the peer port and the HTTP port, completed with the files of `folder`.
     pub fn ports(&self) -> [PortTlsSettings; 3] {
         let completed = |port: &PortTlsSettings, [cert, key]: [&str; 2], ca: Option<&str>| {
-            let mut port = port.clone();
+            let mut port = PortTlsSettings { is_managed: self.is_managed, ..port.clone() };
             if is_set(&self.folder) && !is_set(&port.cert) && !is_set(&port.key) {
                 port.cert = self.folder.join(cert);
                 port.key = self.folder.join(key);
@@ -181,18 +200,20 @@ impl TlsSettings {
         let ports = self.ports();
         let mut mistakes = Vec::new();
         for (port, [cert, key, ca, plaintext]) in ports.iter().zip(KEYS) {
-            if port.is_on() && !is_set(&port.key) {
+            if port.has_certificate_file() && !is_set(&port.key) {
                 mistakes.push((key, format!("must be set together with {cert}")));
             } else if !port.is_on() && (is_set(&port.key) || is_set(&port.ca)) {
                 let other = if is_set(&port.key) { key } else { ca };
                 mistakes.push((cert, format!("must be set together with {other}: without it the port has no TLS")));
+            } else if !port.has_certificate_file() && is_set(&port.key) {
+                mistakes.push((cert, format!("must be set together with {key}")));
             }
             if port.plaintext == Plaintext::Send && plaintext != "tls.peer.plaintext" {
                 mistakes.push((plaintext, "must be refuse or accept: only the peer port sends".to_owned()));
             }
         }
         let [client, peer, http] = &ports;
-        if peer.is_on() && peer.ca().is_none() {
+        if peer.has_certificate_file() && peer.ca().is_none() {
             mistakes
                 .push(("tls.peer.ca", "must be set together with tls.peer.cert: hosts verify each other".to_owned()));
         }

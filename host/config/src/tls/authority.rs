@@ -170,6 +170,18 @@ impl Authority {
         Ok(IssuedCertificate { cert, key: key.serialize_pem(), expires: validity.until })
     }
 
+    /// Like [`issue_with_validity`](Self::issue_with_validity), for a host's existing peer key.
+    pub(crate) fn certify_peer_key(
+        &self,
+        name: &str,
+        key_file: &Pem,
+        validity: Validity,
+    ) -> anyhow::Result<IssuedCertificate> {
+        let key_text = str::from_utf8(key_file.bytes())?;
+        let cert = self.sign(&KeyPair::from_pem(key_text)?, name, &[], Usage::Peer, validity)?;
+        Ok(IssuedCertificate { cert, key: key_text.to_owned(), expires: validity.until })
+    }
+
     /// Signs the name and the key of a CA from [`create_for_rotation`](Self::create_for_rotation). With the result,
     /// whoever trusts this CA can verify what the successor signs.
     pub(crate) fn cross_sign(&self, successor: &Self) -> anyhow::Result<String> {

@@ -69,6 +69,15 @@ impl HandshakeError {
         successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
     }
 
+    /// Whether one side does not know the CA of the other's certificate.
+    pub fn is_unknown_ca(&self) -> bool {
+        matches!(
+            self,
+            Self::Untrusted(CertificateError::UnknownIssuer | CertificateError::BadSignature)
+                | Self::Refused(AlertDescription::UnknownCA | AlertDescription::DecryptError)
+        )
+    }
+
     fn from_io_error(error: &io::Error) -> Self {
         match error.get_ref().and_then(|inner| inner.downcast_ref()) {
             Some(rustls::Error::InvalidMessage(_)) => Self::Plaintext,

@@ -2,17 +2,19 @@
 //! file with the admin token.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::ensure;
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
 use telegraft_conditions::Condition;
-use telegraft_config::settings::TEST_USER_PREFIX;
-use telegraft_directory::{ADMIN_ROLE, State};
+use telegraft_config::{
+    managed::{FoundingToken, TOKEN_PREFIX, TokenSecret},
+    settings::TEST_USER_PREFIX,
+};
+use telegraft_directory::{ADMIN_ROLE, State, is_invitation};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_controllers::Controllers;
@@ -39,14 +41,12 @@ pub const CERTIFICATE_PROOF: &str = "certificate";
 pub const TOKEN_PROOF: &str = "token";
 /// The proof of the identity of a user who has signed in to a project.
 pub const LOGIN_PROOF: &str = "login";
-/// The beginning of every token that a cluster creates, by which people and scanners for secrets recognize it.
-const TOKEN_PREFIX: &str = "tgt_";
 /// Minimum length of the admin token, in bytes. Nothing but its length keeps it from being guessed.
 const ADMIN_TOKEN_BYTES_MIN: usize = 24;
 
 /// Creates the text of a token, with 256 random bits.
 pub fn new_token() -> String {
-    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
+    TokenSecret::random().expose().to_owned()
 }
 
 /// What is kept of a token. Only hashes are compared, so the time of a comparison says nothing about a token.
@@ -114,6 +114,8 @@ pub struct Authenticator {
     /// The host's settings.
     pub(crate) live: Arc<LiveSettings>,
     admin_token: Option<Arc<WatchedFile<[u8; 32]>>>,
+    /// The admin tokens of the cluster that this host may create.
+    founding_tokens: OnceLock<Vec<FoundingToken>>,
     /// The issuers of JWTs.
     pub issuers: Arc<Issuers>,
     /// The users of `telegraft dev`.
@@ -145,7 +147,18 @@ impl Authenticator {
         }
         let reload = CredentialReload::new(files);
         controllers.start_shared(reload.clone());
-        Ok(Arc::new(Self { live, admin_token, issuers, test_users, keys, reload }))
+        Ok(Arc::new(Self { live, admin_token, founding_tokens: OnceLock::new(), issuers, test_users, keys, reload }))
+    }
+
+    /// Sets the admin tokens of the cluster that this host may create. They count only while it has no directory.
+    pub fn set_founding_tokens(&self, tokens: Vec<FoundingToken>) {
+        self.founding_tokens.get_or_init(|| tokens);
+    }
+
+    /// Whether a caller has one of the [founding tokens](Self::set_founding_tokens).
+    pub(crate) fn is_founder(&self, credentials: &Credentials) -> bool {
+        let Some(hash) = credentials.token().map(hash_token) else { return false };
+        self.founding_tokens.get().into_iter().flatten().any(|token| token.sha256.0 == hash)
     }
 
     /// Starts what needs a member with its own data folder: the copies of the issuers' keys, and the fingerprints that
@@ -252,6 +265,9 @@ impl Authenticator {
             let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
             let DirectoryRecords::Confirmed(directory) = records else { return Err(unconfirmed()) };
             let record = directory.access.token(&hash).ok_or_else(unknown)?;
+            if is_invitation(record) {
+                return Err(refuse("this is the secret of an invitation, with which hosts can only join"));
+            }
             // After a rotation, the record is also found by the hash of its former secret, for a grace period.
             let is_former = record.key != hash[..];
             if is_former && record.old_expires_us <= now_us() {

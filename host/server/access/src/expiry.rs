@@ -7,7 +7,7 @@ use telegraft_conditions::{
     kinds::security::{TOKEN_EXPIRED, TOKEN_EXPIRING},
 };
 use telegraft_config::settings::format_roughly;
-use telegraft_directory::{State, token_lifetime_us};
+use telegraft_directory::{State, is_invitation, token_lifetime_us};
 use telegraft_proto::internal::{AccessKind, AccessRecord};
 
 use crate::credentials::now_us;
@@ -33,7 +33,9 @@ impl<'a> DueTokens<'a> {
             let quarter = token_lifetime_us(token).map_or(Duration::MAX, |life_us| Duration::from_micros(life_us / 4));
             token.expires_us != 0 && Duration::from_micros(token.expires_us.saturating_sub(now_us)) < alarm.min(quarter)
         };
-        let mut due: Vec<&AccessRecord> = directory.access_for_operators(AccessKind::Token).filter(is_due).collect();
+        // Invitations are meant to expire, and the cluster removes them.
+        let tokens = directory.access_for_operators(AccessKind::Token).filter(|token| !is_invitation(token));
+        let mut due: Vec<&AccessRecord> = tokens.filter(is_due).collect();
         due.sort_by_key(|token| token.expires_us);
         let (expired, expiring) = due.into_iter().partition(|token| token.expires_us <= now_us);
         Self { expiring, expired, now_us }

@@ -143,6 +143,12 @@ impl Guard {
         }
     }
 
+    /// Whether a caller has an admin token of the cluster that this host may create. Only a host without a directory may
+    /// rely on that, because the token may have been revoked since.
+    pub fn is_founder(&self, credentials: &Credentials) -> bool {
+        self.authenticator.is_founder(credentials)
+    }
+
     /// Whether this host belongs to `telegraft dev`.
     pub fn has_test_users(&self) -> bool {
         self.authenticator.test_users.exist()

@@ -21,7 +21,7 @@
 //! | `exports` | a machine's data as a file |
 //! | `modules` | upload, activation, rollback, trials |
 //! | `rollouts` | activations and rollbacks for a prefix |
-//! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; the stored configuration; monitoring |
+//! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; the CAs; the stored configuration; monitoring |
 //! | `standard` | gRPC's standard services |
 //! | `peer` | calls from other hosts |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
@@ -57,15 +57,15 @@ pub mod waiting;
 pub mod web;
 
 use telegraft_proto::{
-    internal::peer_server::PeerServer,
+    internal::{enrollment_server::EnrollmentServer, peer_server::PeerServer},
     v1::{
-        access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
-        cluster_server::ClusterServer, configuration_server::ConfigurationServer, data_server::DataServer,
-        destinations_server::DestinationsServer, events_server::EventsServer, exports_server::ExportsServer,
-        machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
-        projects_server::ProjectsServer, records_server::RecordsServer, rollouts_server::RolloutsServer,
-        secrets_server::SecretsServer, settings_server::SettingsServer, telegraft_server::TelegraftServer,
-        templates_server::TemplatesServer, webhooks_server::WebhooksServer,
+        access_server::AccessServer, alarms_server::AlarmsServer, authorities_server::AuthoritiesServer,
+        calls_server::CallsServer, cluster_server::ClusterServer, configuration_server::ConfigurationServer,
+        data_server::DataServer, destinations_server::DestinationsServer, events_server::EventsServer,
+        exports_server::ExportsServer, machines_server::MachinesServer, modules_server::ModulesServer,
+        monitor_server::MonitorServer, projects_server::ProjectsServer, records_server::RecordsServer,
+        rollouts_server::RolloutsServer, secrets_server::SecretsServer, settings_server::SettingsServer,
+        telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_server_backups::archive::marks::MarksService;
@@ -79,7 +79,7 @@ use self::{
     calls::{by_name::ClientService, size_limit::LimitedServer},
     cluster::{access, configuration},
     front::Front,
-    peer::{certificate, message_size},
+    peer::{certificate, enrollment, message_size},
     request::taking_compressed,
     service::Service,
     standard::{health, reflection::Reflection},
@@ -112,6 +112,7 @@ impl Services {
         let destinations = taking_compressed!(DestinationsServer::new(service.clone()));
         let secrets = taking_compressed!(SecretsServer::new(service.clone()));
         let stored_keys = taking_compressed!(ConfigurationServer::new(service.clone()));
+        let authorities = taking_compressed!(AuthoritiesServer::new(service.clone()));
         let calls = taking_compressed!(TelegraftServer::new(calls)).max_encoding_message_size(usize::MAX);
         let own = Routes::new(LimitedServer { server: calls, live: self.host.live.clone() })
             .add_service(taking_compressed!(AlarmsServer::new(service.clone())))
@@ -129,6 +130,7 @@ impl Services {
             .add_service(destinations.max_decoding_message_size(access::REQUEST_BYTES_MAX))
             .add_service(secrets.max_decoding_message_size(access::REQUEST_BYTES_MAX))
             .add_service(stored_keys.max_decoding_message_size(configuration::REQUEST_BYTES_MAX))
+            .add_service(authorities.max_decoding_message_size(access::REQUEST_BYTES_MAX))
             .add_service(taking_compressed!(ClusterServer::new(service.clone())))
             .add_service(taking_compressed!(MonitorServer::new(service)))
             .add_service(access.max_decoding_message_size(access::REQUEST_BYTES_MAX))
@@ -156,7 +158,8 @@ impl Services {
             PeerServer::new(self.clone()).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
         let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), message_size::limit);
         let marks = MarksService::server(self.features.backups.clone(), self.host.clone());
-        let router = Routes::new(server).add_service(marks).into_axum_router().layer(limit);
+        let enrollments = EnrollmentServer::new(self.clone()).max_decoding_message_size(enrollment::REQUEST_BYTES_MAX);
+        let router = Routes::new(server).add_service(marks).add_service(enrollments).into_axum_router().layer(limit);
         let for_others = self.relayed_calls.clone();
         let host = self.host.clone();
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);

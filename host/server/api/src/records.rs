@@ -4,7 +4,10 @@ use bytes::BytesMut;
 use futures::{StreamExt as _, stream::BoxStream};
 use telegraft_directory::records::RECORDS_BYTES_MAX;
 use telegraft_proto::v1::{BackupPart, RecordsPart, RestoredRecords, SaveRecords, records_server::Records};
-use telegraft_server_backups::{records, send::PART_BYTES};
+use telegraft_server_backups::{
+    records::{self, RecordsRestoration},
+    send::PART_BYTES,
+};
 use telegraft_server_base::refusal::Refusal;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -35,8 +38,11 @@ impl Records for Service {
             }
             file.extend_from_slice(&part.data);
         }
-        Ok(Response::new(
-            records::restore(&self.machines, &self.features.backups.keys, &requester, file.freeze(), replace).await?,
-        ))
+        let RecordsRestoration { mut results, client_authority } =
+            records::restore(&self.machines, &self.features.backups.keys, &requester, file.freeze(), replace).await?;
+        if let Some(saved) = client_authority {
+            results.records.push(self.authority_requests(&requester).restore_client_authority(&saved).await?);
+        }
+        Ok(Response::new(results))
     }
 }

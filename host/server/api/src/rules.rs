@@ -100,6 +100,7 @@ impl Secrets for Service {
 
     async fn reencrypt(&self, request: Request<ReencryptSecrets>) -> Result<Response<SecretList>, Status> {
         let (requester, _) = self.split_request(request);
+        self.authority_requests(&requester).reencrypt().await?;
         Ok(Response::new(SecretList {
             secrets: rules::reencrypt(&self.machines, &self.features.calls.keys, &requester).await?,
         }))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use telegraft_directory::Permission;
+use telegraft_server_authorities::{AuthorityStore, requests::AuthorityRequests};
 use telegraft_server_backups::CurrentBackups;
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_calls::Calls;
@@ -46,6 +47,11 @@ impl Service {
     pub fn split_request<T>(&self, request: Request<T>) -> (Requester<'_>, T) {
         let (who, timeout, message) = parts(request);
         (Requester { who, timeout, host: &self.host, directory: &self.directory }, message)
+    }
+
+    /// What a caller can do with the cluster's CAs.
+    pub fn authority_requests<'a>(&'a self, requester: &'a Requester<'a>) -> AuthorityRequests<'a> {
+        AuthorityRequests { directory: &self.machines.directory, store: &self.features.authorities, requester }
     }
 
     /// Finds a machine for a caller that has the permission for it.
@@ -92,4 +98,6 @@ pub struct Features {
     pub sign_in: Arc<SignIn>,
     /// The files that users upload.
     pub files: Arc<Files>,
+    /// The CAs of managed certificates.
+    pub authorities: AuthorityStore,
 }

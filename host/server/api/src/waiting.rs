@@ -30,7 +30,7 @@ use telegraft_server_transport::{
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tonic::{Request, Response, Status, metadata::MetadataMap, service::Routes};
 
-use crate::{checks::guard, front::Front, web::Web};
+use crate::{checks::guard, front::Front, peer::enrollment::is_enrollment, web::Web};
 
 /// The beginning of the paths of the service for other hosts.
 const PEER: &str = "/telegraft.internal.v1.Peer/";
@@ -124,6 +124,10 @@ impl WaitingServers {
     }
 }
 
+fn still_starting() -> Refusal {
+    Refusal::new(Cause::StartingOrStopping, "it is a member and is still starting")
+}
+
 impl Service {
     fn refusal(&self) -> Refusal {
         Refusal::new(Cause::NoCluster, self.newcomer.wait_reason())
@@ -131,6 +135,12 @@ impl Service {
 
     /// The refusal of a call on the peer port. No message is read.
     fn refuse_peer(&self, request: axum::extract::Request) -> Refusal {
+        match is_enrollment(&request) {
+            Ok(false) => {}
+            Ok(true) if self.newcomer.member().is_some() => return still_starting(),
+            Ok(true) => return Refusal::new(Cause::NoCluster, "it belongs to no cluster yet"),
+            Err(refusal) => return refusal,
+        }
         let (head, _) = request.into_parts();
         match head.uri.path().strip_prefix(PEER) {
             Some("Raft") => {
@@ -139,9 +149,7 @@ impl Service {
                 }
                 self.refusal()
             }
-            Some("Join") if self.newcomer.member().is_some() => {
-                Refusal::new(Cause::StartingOrStopping, "it is a member and is still starting")
-            }
+            Some("Join") if self.newcomer.member().is_some() => still_starting(),
             Some("Join") => {
                 let message = "it belongs to no cluster yet. If that host was a member before, its data folder is missing: is \
                                the disk mounted? Only if it is new and there is no cluster, create one there with \

@@ -32,7 +32,7 @@ use ring::{
 use telegraft_conditions::{Condition, Subject, kinds::security::SECRET_KEY_MISSING};
 use telegraft_config::settings::Settings;
 use telegraft_directory::State;
-use telegraft_ports::{Digest, chain, input};
+use telegraft_ports::{Digest, anchor, chain, input};
 use telegraft_proto::internal::{Rule, RuleKind};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use tokio::{sync::Semaphore, task::spawn_blocking};
@@ -224,6 +224,8 @@ pub struct KeyFile {
     /// Empty if the host has none.
     path: PathBuf,
     data_dir: PathBuf,
+    /// Whether it is the file in the credentials folder, which the host writes itself.
+    is_managed: bool,
     keys: ArcSwap<Keys>,
 }
 
@@ -232,7 +234,8 @@ impl KeyFile {
     pub fn from_settings(settings: &Settings) -> Arc<Self> {
         let path = settings.secrets.key_file.clone();
         let data_dir = settings.data_dir.clone();
-        Arc::new(Self { path, data_dir, keys: ArcSwap::default() })
+        let is_managed = settings.tls.is_managed && path == settings.credentials_folder().key_file();
+        Arc::new(Self { path, data_dir, is_managed, keys: ArcSwap::default() })
     }
 
     /// The keys that the file had when it was last valid.
@@ -274,20 +277,36 @@ impl KeyFile {
 
     /// Like [`Self::reload`] for a [configured](Self::is_configured) file, but blocks its thread.
     pub fn read(&self) -> anyhow::Result<()> {
-        let keys = read_keys(&self.path, &self.data_dir);
+        // A host gets the managed file only when it enrolls.
+        if self.is_managed && self.current().first_id().is_none() && !anchor::resolve(&self.path).exists() {
+            return Ok(());
+        }
+        let keys = self.read_text().and_then(|text| Keys::parse(&text));
         self.keys
             .store(Arc::new(keys.with_context(|| format!("cannot use {} (secrets.key_file)", self.path.display()))?));
         Ok(())
     }
+
+    /// The text that the file has now, for a new host or a recovery file. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read, or is in the data folder without being the managed file.
+    pub fn read_text(&self) -> anyhow::Result<String> {
+        if self.is_managed {
+            return Ok(input::text(&anchor::resolve(&self.path))?);
+        }
+        read_outside_data_folder(&self.path, &self.data_dir)
+    }
 }
 
-fn read_keys(path: &Path, data_dir: &Path) -> anyhow::Result<Keys> {
+fn read_outside_data_folder(path: &Path, data_dir: &Path) -> anyhow::Result<String> {
     let path = path.canonicalize()?;
     ensure!(
         !data_dir.canonicalize().is_ok_and(|data_dir| path.starts_with(data_dir)),
         "it is in the data folder, so a copy of that folder would reveal the secrets: move it elsewhere"
     );
-    Keys::parse(&input::text(&path)?)
+    Ok(input::text(&path)?)
 }
 
 #[cfg(test)]
@@ -345,7 +364,11 @@ mod tests {
         let elsewhere = folder.path().join("data");
         let error = |text: &str, data_dir: &Path| {
             std::fs::write(&file, text).unwrap();
-            read_keys(&file, data_dir).err().map(|error| chain(&*error)).unwrap_or_default()
+            read_outside_data_folder(&file, data_dir)
+                .and_then(|text| Keys::parse(&text))
+                .err()
+                .map(|error| chain(&*error))
+                .unwrap_or_default()
         };
         let key = "7c".repeat(32);
         assert_eq!(error(&format!("\u{feff}{key}\n"), &elsewhere), "");

@@ -28,7 +28,7 @@ impl OwnFiles {
         let pair =
             |(cert, key): (&String, &String)| anyhow::Ok((Pem::read(Path::new(cert))?, Pem::read(Path::new(key))?));
         let public = public.certs.iter().zip(&public.keys).map(pair).collect::<anyhow::Result<_>>()?;
-        let presented = if settings.is_on() {
+        let presented = if settings.has_certificate_file() {
             Some(ChainAndKey { chain: Pem::read(&settings.cert)?, key: Pem::read(&settings.key)? })
         } else {
             None

@@ -33,6 +33,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::{
     names::AcmeDomains,
+    peer_chains::PeerChains,
     port_sources::{OwnFiles, PortSources},
 };
 
@@ -71,6 +72,8 @@ pub struct PortTls {
     replacement_lock: Mutex<()>,
     reloads: AtomicU64,
     trust_changes: AtomicU64,
+    /// Only a peer port with managed certificates records any.
+    pub(crate) peer_chains: PeerChains,
     /// The result of the last reading of the files, and since when each reading has had that result.
     last_read: Mutex<Option<(Result<OwnFiles, String>, Instant)>>,
     is_broken: AtomicBool,
@@ -99,7 +102,7 @@ pub type AllPorts = [Option<Arc<PortTls>>; 3];
 /// Fails if a file cannot be used. The message names it.
 pub(crate) fn load_all(settings: &TlsSettings, managed: Option<&Arc<HostCertificates>>) -> anyhow::Result<AllPorts> {
     let load = |port, audience, of_port: PortTlsSettings| {
-        let has_tls = of_port.is_on() || managed.is_some();
+        let has_tls = of_port.has_certificate_file() || managed.is_some();
         let loaded = has_tls.then(|| PortTls::load(port, audience, of_port, settings, managed.cloned()));
         loaded.transpose().with_context(|| format!("the {port} port cannot use TLS"))
     };
@@ -112,7 +115,11 @@ pub(crate) fn load_all(settings: &TlsSettings, managed: Option<&Arc<HostCertific
     ];
     for tls in all.iter().flatten() {
         tls.check_separate_authorities(&tls.current(), &all)?;
-        tracing::info!(port = tls.port, expires = format_date(tls.current().own.expires), "this port uses TLS");
+        if tls.presents_managed_certificate() {
+            tracing::info!(port = tls.port, "this port uses TLS, with a managed certificate");
+        } else {
+            tracing::info!(port = tls.port, expires = format_date(tls.current().own.expires), "this port uses TLS");
+        }
         tls.warn_of_expiry();
         tls.plaintext_warning().iter().for_each(|alarm| tracing::warn!("{alarm}"));
     }
@@ -154,6 +161,7 @@ impl PortTls {
             sources: ArcSwap::from_pointee(sources),
             replacement_lock: Mutex::default(),
             trust_changes: AtomicU64::new(0),
+            peer_chains: PeerChains::default(),
             port,
             audience,
             settings,
@@ -198,7 +206,7 @@ impl PortTls {
 
     /// Whether the port presents a managed certificate, and not one from a file.
     pub fn presents_managed_certificate(&self) -> bool {
-        !self.settings.is_on()
+        !self.settings.has_certificate_file()
     }
 
     /// Counts a connection that ended or was refused in its handshake.

@@ -100,6 +100,10 @@ fn requirement_of_own_method(method: &str) -> Option<Requirement> {
         ("Records", "Save" | "Restore") => OfCluster(Access),
         // The stored keys decide who is an admin, and where backups go.
         ("Configuration", "Get" | "Change") => OfCluster(Access),
+        ("Authorities", "Get") => OfCluster(Inspect),
+        ("Authorities", "Profile") => OfMachine(Describe),
+        // A host that enrolls gets the CAs and the keys of secrets, and a recovery file has them too.
+        ("Authorities", "Rotate" | "Invite" | "CreateRecoveryFile" | "ActivateRecoveryFile") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,
     })
@@ -172,7 +176,11 @@ pub async fn without_cluster(
     mut request: Request,
     next: Next,
 ) -> Result<Response, Refusal> {
-    let has_token = Credentials::from_request(request.headers(), None).has_cluster_token();
+    let credentials = Credentials::from_request(request.headers(), None);
+    if guard.is_founder(&credentials) {
+        return Ok(next.run(request).await);
+    }
+    let has_token = credentials.has_cluster_token();
     match admit(&guard, &mut request).await {
         // Created tokens are in the directory, so this host cannot check one. Its holder must not conclude that it is
         // wrong.

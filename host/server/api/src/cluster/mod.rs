@@ -1,9 +1,10 @@
 //! `telegraft.v1.Cluster`: the status of this host and its view of the others, changes of the cluster's hosts, and
 //! leadership transfers.
 //!
-//! `access`, `configuration` and `monitor` are the other services for the cluster as a whole.
+//! `access`, `authorities`, `configuration` and `monitor` are the other services for the cluster as a whole.
 
 pub mod access;
+mod authorities;
 pub mod configuration;
 mod monitor;
 

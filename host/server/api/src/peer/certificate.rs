@@ -1,5 +1,5 @@
 //! The check before every call on the peer port, relayed ones included: the caller's certificate must be that of the
-//! member that it claims to be.
+//! member that it claims to be. Only an enrollment needs none.
 
 use std::sync::Arc;
 
@@ -17,6 +17,8 @@ use telegraft_server_member::{
 };
 use telegraft_server_transport::listen::Remote;
 
+use super::enrollment::is_enrollment;
+
 /// Adds the check to the routes of the peer port, if that has TLS.
 pub fn with_certificate_check(router: Router, host: &Arc<HostState>) -> Router {
     match host.ports.peer.tls() {
@@ -32,6 +34,9 @@ pub fn name(extensions: &http::Extensions) -> Option<Arc<str>> {
 
 /// Refuses a call unless its certificate belongs to the member whose id the call claims.
 async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next) -> Result<Response, Refusal> {
+    if is_enrollment(&request)? {
+        return Ok(next.run(request).await);
+    }
     let refuse = |why: String| {
         if host.ports.peer.may_log() {
             tracing::warn!("a call from another host was refused: {why}");

@@ -1,9 +1,11 @@
 //! `telegraft.internal.v1.Peer`: the service for the other hosts. A call is refused unless it comes
 //! from a host of this cluster.
 //!
-//! The other files check a caller's `certificate` and `message_size`, and serve `forwarded_writes`.
+//! The other files check a caller's `certificate` and `message_size`, and serve `forwarded_writes` and a new host's
+//! `enrollment`.
 
 pub mod certificate;
+pub mod enrollment;
 mod forwarded_writes;
 pub mod message_size;
 

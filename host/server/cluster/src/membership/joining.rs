@@ -3,7 +3,12 @@
 //!
 //! Owns the first write to the data folder. `api::waiting` has the services that the host offers meanwhile.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, bail, ensure};
 use telegraft_config::settings::{HostAddress, LogKind, Plaintext, Settings};
@@ -24,12 +29,16 @@ use telegraft_server_transport::connections::Port;
 use tokio::task::spawn_blocking;
 
 use super::{
-    join_request::Candidate,
+    enrollment::Enrollment,
+    join_request::{Candidate, CertificateVerdict},
     newcomer::{CreateRequest, NO_CLUSTER_MESSAGE, Newcomer, Requests},
 };
 
 /// Pause between two rounds of requests to all known hosts.
 const PAUSE: Duration = Duration::from_millis(250);
+/// The first and the longest pause between two enrollments. Each is an entry of the audit log.
+const ENROLLMENT_PAUSE_FIRST: Duration = Duration::from_secs(2);
+const ENROLLMENT_PAUSE_MAX: Duration = Duration::from_mins(10);
 /// Interval at which a host that does not serve yet checks the path of its data folder.
 const FOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -99,6 +108,8 @@ pub struct JoinContext<'a> {
     pub peer_port: &'a Arc<Port>,
     /// The lock of the data folder, which may not exist yet.
     pub lock: &'a mut FolderLock,
+    /// `None` unless the host has managed certificates.
+    pub enrollment: Option<&'a dyn Enrollment>,
     /// Ends the wait.
     pub stop: StopSignal,
 }
@@ -108,18 +119,24 @@ pub struct JoinContext<'a> {
 ///
 /// # Errors
 ///
-/// Fails if an address in the settings cannot be used, if the data folder cannot be written, or if it is missing on a
-/// host that may have been a member.
+/// Fails if an address in the settings cannot be used, if the data folder cannot be written, if it is missing on a
+/// host that may have been a member, or if an enrollment fails for good.
 pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) -> anyhow::Result<Option<Identity>> {
-    let JoinContext { settings, newcomer, requests, peer_port, lock, mut stop } = context;
+    let JoinContext { settings, newcomer, requests, peer_port, lock, enrollment, mut stop } = context;
     let address = own_address(settings, settings.host_id)?;
     let listed = settings.hosts.iter().filter(|host| host.id != settings.host_id).map(|host| &host.peer);
     let mut unadmitted = known.unwrap_or_else(Identity::new);
+    let token_addresses = enrollment.map(Enrollment::token_addresses).unwrap_or_default();
+    let has_token = !token_addresses.is_empty();
+    if has_token {
+        // They are stored, because the token may be gone at the next start.
+        unadmitted.join = token_addresses;
+    }
     let mut others: Vec<&String> = settings.join.iter().chain(listed).collect();
     others.extend(unadmitted.join.iter().filter(|other| !others.contains(other)).collect::<Vec<_>>());
     let candidates = others.into_iter().map(|other| Candidate::new(other, peer_port));
     let mut candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
-    if !lock.has_folder() && settings.join.is_empty() && !candidates.is_empty() {
+    if !lock.has_folder() && settings.join.is_empty() && !has_token && !candidates.is_empty() {
         bail!(
             "the data folder {} does not exist. If this host was a member: is the disk mounted, and is `data_dir` right? If the \
              host is new, or its data is lost, create the folder, and start the host again; see \
@@ -130,7 +147,10 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
     let host = Some(own_record(settings, &address, unadmitted.folder_id));
     let request = JoinRequest { host, timing: timing_settings_text(settings), ..JoinRequest::default() };
     let authenticates_callers = peer_port.tls().is_some_and(|tls| tls.settings.plaintext == Plaintext::Refuse);
-    if candidates.is_empty() {
+    let creates_at_once = enrollment.is_some_and(Enrollment::creates_at_once);
+    if creates_at_once {
+        newcomer.set_wait_reason("this host is creating its cluster".to_owned());
+    } else if candidates.is_empty() {
         tracing::warn!("{NO_CLUSTER_MESSAGE}");
     } else {
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
@@ -141,10 +161,15 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
     // Ends with the membership, and with the channel for the answer if `telegraft cluster init` has created the
     // cluster.
     let (member, answer) = loop {
+        if creates_at_once {
+            break (first_membership(settings, String::new()), None);
+        }
         let CreateRequest { name, answer } = tokio::select! {
             () = stop.wait() => return Ok(None),
             () = newcomer.report_waiting(Duration::ZERO) => continue,
-            reply = join(&request, &candidates, newcomer) => break (membership_from_reply(settings, reply)?, None),
+            reply = join(&request, &candidates, enrollment, newcomer) => {
+                break (membership_from_reply(settings, reply?)?, None);
+            }
             () = until_folder_replaced() => return Err(Restart.into()),
             () = until_used(lock) => return Err(Restart.into()),
             Some(why) = requests.expected.recv() => {
@@ -164,11 +189,15 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
             }
             Some(create) = requests.create.recv() => create,
         };
-        match reason_not_to_create(&request, &settings.join, &candidates).await {
-            None => break (first_membership(settings, name), Some(answer)),
+        if let Some(why) = reason_not_to_create(&request, &settings.join, &candidates, enrollment).await {
             // The caller may be gone.
-            Some(why) => drop(answer.send(Err(why))),
+            drop(answer.send(Err(why)));
+            continue;
         }
+        lock.create()?;
+        check_unused(lock)?;
+        let recovered_name = enrollment.map(Enrollment::prepare_creation).transpose()?.unwrap_or_default();
+        break (first_membership(settings, if name.is_empty() { recovered_name } else { name }), Some(answer));
     };
     let identity = Identity { member: Some(member.clone()), join: Vec::new(), ..unadmitted };
     lock.create()?;
@@ -257,13 +286,22 @@ fn first_membership(settings: &Settings, name: String) -> Membership {
 ///
 /// A host whose setting `join` is not empty creates a cluster only if that list also has the host itself, and so names
 /// the first hosts of a new cluster, and if all of them answer.
-async fn reason_not_to_create(request: &JoinRequest, join: &[String], candidates: &[Candidate]) -> Option<String> {
+async fn reason_not_to_create(
+    request: &JoinRequest,
+    join: &[String],
+    candidates: &[Candidate],
+    enrollment: Option<&dyn Enrollment>,
+) -> Option<String> {
     if !join.is_empty() && !request.host.as_ref().is_some_and(|own| join.contains(&own.peer_address)) {
         return Some(format!(
             "this host was started to join {}, so it creates no cluster. If there is none yet, create it with a host that has no \
              `join`, or whose `join` also lists its own peer address",
             join.join(" or ")
         ));
+    }
+    // Hosts that wait with one recovery file have different peer CAs, so they cannot ask each other to join.
+    if let Some(enrollment) = enrollment {
+        return enrollment.reason_not_to_create(&addresses_of(candidates), !join.is_empty()).await;
     }
     let answers = candidates.iter().map(async |candidate| match candidate.ask(request).await {
         Ok(reply) => Some(format!(
@@ -280,18 +318,61 @@ async fn reason_not_to_create(request: &JoinRequest, join: &[String], candidates
     futures::future::join_all(answers).await.into_iter().flatten().next()
 }
 
-/// Asks one host after another, in rounds, until one admits this host.
-async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcomer) -> JoinReply {
+fn addresses_of(candidates: &[Candidate]) -> Vec<String> {
+    candidates.iter().map(|candidate| candidate.address.clone()).collect()
+}
+
+/// Whether the answers of one round show that this host's credentials are outdated, as after a rotation of the peer CA
+/// or an operator's removal. A single address may have gone to another cluster.
+fn must_enroll_again(verdicts: &[CertificateVerdict]) -> bool {
+    verdicts.contains(&CertificateVerdict::NotEnrolled)
+        || (verdicts.contains(&CertificateVerdict::OtherCa) && !verdicts.contains(&CertificateVerdict::Accepted))
+}
+
+/// Asks one host after another, in rounds, until one admits this host. A host with managed certificates first enrolls,
+/// and does so again if its credentials are outdated.
+async fn join(
+    request: &JoinRequest,
+    candidates: &[Candidate],
+    enrollment: Option<&dyn Enrollment>,
+    newcomer: &Newcomer,
+) -> anyhow::Result<JoinReply> {
     if candidates.is_empty() {
         return std::future::pending().await;
     }
+    let mut needs_credentials = enrollment.is_some_and(|enrollment| !enrollment.is_enrolled());
+    let mut enrollment_pause = ENROLLMENT_PAUSE_FIRST;
+    let mut next_enrollment_at = Instant::now();
     loop {
+        if let Some(enrollment) = enrollment
+            && needs_credentials
+            && enrollment.can_enroll()
+            && next_enrollment_at <= Instant::now()
+        {
+            enrollment.enroll(&addresses_of(candidates), newcomer).await?;
+            next_enrollment_at = Instant::now() + enrollment_pause;
+            enrollment_pause = ENROLLMENT_PAUSE_MAX.min(enrollment_pause * 2);
+        }
         let mut answers = Vec::new();
+        let mut verdicts = Vec::new();
         for candidate in candidates {
-            match candidate.ask(request).await {
-                Ok(reply) => return reply,
-                Err(failure) => answers.push(format!("{}: {}", candidate.address, failure.why)),
-            }
+            // An open connection would keep the certificate with which it began.
+            let answer = if enrollment.is_some() {
+                candidate.reconnected()?.ask(request).await
+            } else {
+                candidate.ask(request).await
+            };
+            let failure = match answer {
+                Ok(reply) => return Ok(reply),
+                Err(failure) => failure,
+            };
+            answers.push(format!("{}: {}", candidate.address, failure.why));
+            verdicts.push(failure.certificate);
+        }
+        needs_credentials = must_enroll_again(&verdicts);
+        if needs_credentials && enrollment.is_some_and(|enrollment| !enrollment.can_enroll()) {
+            let advice = "its credentials are outdated: start it with a token from `telegraft cluster invite`";
+            answers.push(advice.to_owned());
         }
         let message = format!(
             "this host is not a member yet; {}; if it replaces a lost host, see docs/operating/repair/lost-host.md",
@@ -339,6 +420,13 @@ mod tests {
         assert_eq!(own_address(&settings, 2).unwrap(), settings.hosts[0]);
         settings.client_address = "public:1".into();
         assert_eq!(own_address(&settings, 2).unwrap().client, "public:1");
+    }
+
+    #[test]
+    fn a_host_enrolls_again_only_if_its_own_cluster_refuses_its_credentials() {
+        use CertificateVerdict::{Accepted, NotEnrolled, OtherCa, Unknown};
+        assert!(must_enroll_again(&[Accepted, NotEnrolled]) && must_enroll_again(&[OtherCa, Unknown]));
+        assert!(!must_enroll_again(&[OtherCa, Accepted]) && !must_enroll_again(&[Unknown]));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `joining`, `join_request`, `newcomer` | how this host becomes a member; its request to another host; why it waits |
+//! | `enrollment` | what joining needs of a host with managed certificates |
 //! | `hosts` | hosts that join, drain, leave or are replaced |
 //! | `successor`, `claims` | how a damaged host asks to be replaced; whether the cluster does that without an operator |
 //! | `displaced_folder` | that a host stops when another folder takes the place of its data folder |
@@ -14,6 +15,7 @@
 mod claims;
 pub mod displaced_folder;
 pub mod duplicates;
+pub mod enrollment;
 pub mod hosts;
 mod join_request;
 pub mod joining;

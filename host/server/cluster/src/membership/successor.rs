@@ -271,8 +271,8 @@ fn other_peer_addresses(host: &HostState, directory: Option<&State>) -> Vec<Stri
     all.into_iter().filter(|address| **address != host.address.peer).cloned().collect()
 }
 
-/// The state in the directory's file, if that is intact.
-fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
+/// The state in the directory's file, if that is intact. The directory must not be open.
+pub fn stored_directory(data_dir: &Path) -> Option<Arc<State>> {
     let folder = data_dir.join(DIRECTORY_FOLDER);
     let (sender, receiver) = std::sync::mpsc::channel();
     fs::metadata(Directory::file(&folder)).ok().filter(|file| file.len() > 0)?;

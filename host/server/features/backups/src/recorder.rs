@@ -159,6 +159,7 @@ fn essential_records(records: &ClusterRecords) -> ClusterRecords {
         rules: records.rules.clone(),
         endings: records.endings.clone(),
         configuration: records.configuration.clone(),
+        client_authority: records.client_authority.clone(),
         ..essential
     }
 }

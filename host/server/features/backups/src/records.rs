@@ -10,8 +10,8 @@ use telegraft_directory::{ClusterFeature, State, kind_name, project_of, records}
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
-        AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook, SetHold,
-        WebhookProgress, WebhookRecord, directory_command::Body,
+        AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook,
+        SealedAuthority, SetHold, WebhookProgress, WebhookRecord, directory_command::Body,
     },
     v1::{Deployment, RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as RestoreOutcome},
 };
@@ -84,7 +84,7 @@ pub async fn records_file(
     requester: &Requester<'_>,
     request: SaveRecords,
 ) -> Result<Bytes, Refusal> {
-    let SaveRecords { survivor, with_revisions, with_configuration } = request;
+    let SaveRecords { survivor, with_revisions, with_configuration, with_authority } = request;
     let state = if survivor {
         requester.host.directory.current()
     } else {
@@ -101,6 +101,9 @@ pub async fn records_file(
         }
         if !with_configuration {
             saved.configuration.clear();
+        }
+        if !with_authority {
+            saved.client_authority = None;
         }
         for digest in records::modules(&saved) {
             let unreadable =
@@ -126,6 +129,14 @@ fn drop_former_values(rules: &mut [Rule]) {
     }
 }
 
+/// What [`restore`] has done, and what it leaves to its caller.
+pub struct RecordsRestoration {
+    /// What has become of each record.
+    pub results: RestoredRecords,
+    /// The file's client CA, which was not restored.
+    pub client_authority: Option<SealedAuthority>,
+}
+
 /// Restores the records in a file. With `replace`, also those that the cluster has in another form.
 pub async fn restore(
     machines: &Machines,
@@ -133,7 +144,7 @@ pub async fn restore(
     requester: &Requester<'_>,
     file: Bytes,
     replace: bool,
-) -> Result<RestoredRecords, Refusal> {
+) -> Result<RecordsRestoration, Refusal> {
     let state = machines.directory.current_state(requester.deadline()).await?;
     check_feature(ClusterFeature::RecordBackups, state.level, "restoring the cluster's records")?;
     let read = move || {
@@ -212,7 +223,7 @@ pub async fn restore(
     }
     let secrets = saved.rules.iter().filter(|rule| rule.kind() == RuleKind::Secret && !keys.has_key(&rule.key_id));
     restored.missing_keys = secrets.map(|secret| secret.key_id.clone()).collect::<BTreeSet<_>>().into_iter().collect();
-    Ok(restored)
+    Ok(RecordsRestoration { results: restored, client_authority: saved.client_authority })
 }
 
 /// Has the cluster hold each machine that is created from now on.

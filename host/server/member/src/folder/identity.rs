@@ -87,6 +87,9 @@ pub struct Identity {
     pub member: Option<Membership>,
     /// Whether the host has had a log in this folder. If so, it must never create a new one.
     pub has_log: bool,
+    /// Whether the member has had managed credentials. If so, it must never start without them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_credentials: bool,
     /// Set if the host continues alone because its cluster had lost its majority.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
@@ -155,6 +158,7 @@ impl Identity {
             folder_id: Id::random(),
             member: None,
             has_log: false,
+            has_credentials: false,
             recovery: None,
             last_address: None,
             damage: None,

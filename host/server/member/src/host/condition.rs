@@ -192,6 +192,8 @@ pub fn own_condition(host: &HostState, pause: Duration) -> HostCondition {
         pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
         backups_token: host.backups.token.load(Relaxed),
         backups_branch: host.backups.branch.load(Relaxed),
+        client_ca_generation: host.authorities.client_generation.load(Relaxed),
+        peer_ca_generation: host.authorities.peer_generation.load(Relaxed),
         ..leading
     }
 }

@@ -9,12 +9,13 @@
 //! | `live_settings` | its own settings, completed with those that the cluster stores |
 //! | `shared_keys`, `fingerprints` | the configuration that must be equal on all hosts, and its comparison |
 //! | `memory`, `trace_export` | when memory is measured, and when spans are sent |
-//! | `backups` | what other hosts hear of its location of backups |
+//! | `backups`, `authorities` | what other hosts hear of its location of backups, and of its CAs |
 //! | `findings` | the replicas and hosts that it has seen failing |
 //! | `hints` | where to forward the calls of machines that have no replica here |
 //! | `outsiders` | processes that call this host, and are no members |
 //! | `removal` | what this host tells its operator once it is no member any more |
 
+pub mod authorities;
 pub mod backups;
 pub mod condition;
 pub mod confirmations;

@@ -8,9 +8,10 @@ impl HostState {
     /// that.
     pub fn removal_message(&self) -> Option<String> {
         let witness = self.outsiders.removal_witness()?;
+        let with_token = if self.settings.tls.is_managed { ", and start it with a new join token" } else { "" };
         Some(format!(
             "host {} was removed from the cluster: stop it. If its disk is not mounted, mount that, and start it again. Otherwise, \
-             to let it join again as a new host, run {}; see {RUNBOOK}",
+             to let it join again as a new host, run {}{with_token}; see {RUNBOOK}",
             self.id(),
             replace_command(&self.settings.data_dir, Some(&witness))
         ))

@@ -21,6 +21,7 @@ use telegraft_server_base::{
 use telegraft_server_transport::connections::Ports;
 
 use super::{
+    authorities::AuthoritiesAnnouncement,
     backups::BackupsAnnouncement,
     confirmations::Confirmations,
     delays::Delays,
@@ -81,13 +82,15 @@ pub struct HostState {
     pub hints: Hints,
     /// What other hosts hear of this host's `backups.folder`.
     pub backups: BackupsAnnouncement,
+    /// What other hosts hear of the CAs that this host uses.
+    pub authorities: AuthoritiesAnnouncement,
     /// What this host tells the others of its configuration.
     pub fingerprints: OwnFingerprints,
 }
 
 thread_safe!(
     HostState: settings, live, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    space, delays, findings, clock, leading, hints, backups, fingerprints
+    space, delays, findings, clock, leading, hints, backups, authorities, fingerprints
 );
 
 /// The number that stands for an origin in entries. Never 0.
@@ -127,6 +130,7 @@ impl HostState {
             leading: LeadershipState::default(),
             hints: Hints::default(),
             backups: BackupsAnnouncement::default(),
+            authorities: AuthoritiesAnnouncement::default(),
         })
     }
 

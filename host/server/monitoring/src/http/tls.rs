@@ -9,9 +9,11 @@ use telegraft_server_transport::{connections::Ports, port_tls::PortTls};
 type Row = (&'static str, &'static str, fn(&PortTls) -> Option<u64>);
 
 const ROWS: [Row; 7] = [
-    ("certificate_expiry_timestamp_seconds", "When the first of the port's certificates from files expires.", |tls| {
-        tls.expires().map(seconds)
-    }),
+    (
+        "certificate_expiry_timestamp_seconds",
+        "When the first of the port's certificates expires, except those from ACME.",
+        |tls| tls.expires().map(seconds),
+    ),
     ("ca_expiry_timestamp_seconds", "When the first of the CAs that the port trusts expires.", |tls| {
         tls.current().authorities.iter().map(|ca| seconds(ca.expires)).min()
     }),

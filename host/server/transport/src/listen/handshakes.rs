@@ -36,6 +36,7 @@ use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 use super::remote::Remote;
 use crate::{
     connections::{ConnectionSlot, Port},
+    peer_chains::{Chain, RecentChains},
     port_tls::PortTls,
     slowness::Slowness,
 };
@@ -78,7 +79,9 @@ impl AcceptedConnection {
 /// A certificate that was verified in a handshake.
 pub struct PeerCertificate {
     tls: Arc<PortTls>,
-    chain: Vec<CertificateDer<'static>>,
+    chain: Chain,
+    /// What the same host has presented on other connections, if this is a peer port with managed certificates.
+    recent_chains: Option<Arc<RecentChains>>,
     /// A time at which the certificate was valid, so that its expiry closes no connection.
     verified_at: SystemTime,
     /// The port's number of trust changes when the certificate was last verified.
@@ -94,7 +97,11 @@ impl PeerCertificate {
     pub fn reverify_after_trust_change(&mut self) -> io::Result<()> {
         let trust_changes = self.tls.trust_changes();
         if trust_changes != self.trust_changes {
-            self.tls.current().verify(&self.chain, self.verified_at).map_err(io::Error::other)?;
+            let credentials = self.tls.current();
+            let is_trusted = |chain: &Chain| credentials.verify(chain, time_within_validity(chain)).is_ok();
+            if !self.recent_chains.as_ref().is_some_and(|recent| recent.any(is_trusted)) {
+                credentials.verify(&self.chain, self.verified_at).map_err(io::Error::other)?;
+            }
             self.trust_changes = trust_changes;
         }
         Ok(())
@@ -236,7 +243,10 @@ impl Handshake {
         let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let name = self.certificate_name(certificates.first()).inspect_err(|error| report(&chain(&**error))).ok()?;
         let verified_at = time_within_validity(&certificates);
-        let presented = PeerCertificate { tls: self.tls.clone(), chain: certificates, verified_at, trust_changes };
+        let is_managed_peer_port = self.port.is_for_peers() && self.tls.managed().is_some();
+        let recent_chains = if is_managed_peer_port { self.tls.peer_chains.record(&certificates) } else { None };
+        let presented =
+            PeerCertificate { tls: self.tls.clone(), chain: certificates, recent_chains, verified_at, trust_changes };
         Some(AcceptedConnection {
             stream: Stream::Tls { stream: Box::new(stream.into()), sent: 0 },
             slot: place,

@@ -8,7 +8,7 @@ use serde_json::json;
 use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
 use telegraft_config::settings::{KEYS, Key, LoadedSettings, LogFormat, Settings, Sources, TelemetrySettings, load};
 use telegraft_ports::chain;
-use telegraft_server::{RecentLines, Restart, stderr_for_log, with_present_targets};
+use telegraft_server::{RecentLines, Restart, SetupMistake, stderr_for_log, with_present_targets};
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
@@ -130,6 +130,8 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
             let error = program.map_or_else(|unknown| unknown, run_again);
             Err(Failure::refused(format!("the host stopped, and must be started again: {error}")))
         }
+        // A supervisor does not start the host again after this exit code.
+        Err(error) if error.is::<SetupMistake>() => Err(Failure::usage(chain(&*error))),
         ended => ended.map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error)))),
     }
 }
