@@ -140,7 +140,7 @@ async fn access_control_ends_open_streams_locks_nobody_out_and_survives_a_restar
         let refused = run_as(&cluster, 1, &operator, line).await?;
         ensure!(refused.code != 0 && format!("{refused:?}").contains("permission"), "{refused:?}");
     }
-    let audit = run_as(&cluster, 1, &admin, "audit").await?.json()?.to_string();
+    let audit = run_as(&cluster, 1, &admin, "audit").await?.stdout;
     ensure!(audit.matches("config.set").count() == 1 && audit.contains("access.required"), "{audit}");
 
     // Alone, the host has only its own copy of the directory. It must never answer as an open one.
@@ -204,12 +204,12 @@ async fn origins_and_the_size_of_requests_change_at_once() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_shorter_time_of_healing_counts_for_a_host_that_is_down_already() -> Result<()> {
-    let mut cluster = Cluster::start_with(Plan { hosts: 4, ..Plan::default() }).await?;
+    let mut cluster = Cluster::start_with(Plan::default()).await?;
     until("a healthy cluster", PATIENCE, async || run(&cluster, 1, "status").await?.json()).await?;
-    cluster.kill(4)?;
+    cluster.kill(3)?;
     until("the change", PATIENCE, async || {
         let changed = run(&cluster, 1, "cluster config heal.after=2s").await?.json()?;
-        ensure!(changed["pending_hosts"] == json!([4]), "{changed}");
+        ensure!(changed["pending_hosts"] == json!([3]), "{changed}");
         Ok(())
     })
     .await?;

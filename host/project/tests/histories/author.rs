@@ -9,6 +9,7 @@ use telegraft_proto::v1::WantedModule;
 /// The values that keys take. `M` is each of [`ENTRIES`]. A table needs its keys with `!`.
 const VALUES: &str = "\
 hosts = ['one:7400'] | ['two:7400', 'three:7400']
+profile = 'one.toml' | 'two.toml'
 domains = ['a.example'] | ['a.example', 'b.example'] | []
 !machines.shop.module = 'a1' | 'b1' | 'c2' | 'd2'
 !machines.team/*.module = 'a1' | 'b1' | 'c2' | 'd2'
@@ -173,6 +174,16 @@ impl File {
     }
 
     fn set(&mut self, path: &'static str, value: &'static str) {
+        // A file names its cluster in only one of these ways.
+        let rival = match path {
+            "hosts" => Some("profile"),
+            "profile" => Some("hosts"),
+            _ => None,
+        };
+        if let Some(rival) = rival {
+            self.base.remove(rival);
+            self.live.remove(rival);
+        }
         self.base.insert(path, value);
         for key in KEYS.iter().filter(|key| key.needed_by.iter().any(|start| path.starts_with(start))) {
             if !self.base.contains_key(&*key.path) {
@@ -235,6 +246,7 @@ fn check_local_keys(file: &ProjectFile, values: &Values) {
         ("clients.python", folder(&file.clients.python)),
         ("clients.rust", folder(&file.clients.rust)),
         ("hosts", file.hosts.iter().map(|host| host.get_ref().clone()).collect()),
+        ("profile", folder(&file.profile.as_ref().map(|path| path.get_ref().clone()))),
         ("dev.roles", roles),
         ("sign_in.grants", of_sign_in),
         ("dev.users.ann", users.remove("ann").unwrap_or_default()),

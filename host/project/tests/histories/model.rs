@@ -92,7 +92,7 @@ pub fn wanted(values: &Values) -> Facts {
                 put(format!("- serves {path}"), text(path));
                 facts.entry("- serves domains".into()).or_insert("shop.localhost".into());
             }
-            ["name" | "hosts" | "clients" | "dev", ..] => {}
+            ["name" | "hosts" | "profile" | "clients" | "dev", ..] => {}
             _ => panic!("the model does not know what {path} does"),
         }
     }

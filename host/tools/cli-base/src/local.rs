@@ -37,7 +37,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const LOG_TAIL_LINES: usize = 15;
 const LOG_TAIL_BYTES: u64 = 16 * 1024;
 /// Settings that differ between the hosts, so environment variables must not set them.
-const PER_HOST_KEYS: [&str; 9] = [
+const PER_HOST_KEYS: [&str; 13] = [
+    "create",
+    "recovery_file",
+    "join_token_file",
+    "credentials_dir",
     "host_id",
     "data_dir",
     "client_listen",
