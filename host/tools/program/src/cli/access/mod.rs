@@ -158,8 +158,7 @@ Examples:
     Set {
         /// The role's name
         name: String,
-        /// Of read, write, create, drop, sql, repair, inspect, modules, machines, backup, restore, hosts, audit, access,
-        /// join
+        /// Of read, write, create, drop, sql, repair, inspect, modules, machines, backup, restore, hosts, audit, access
         #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
         permissions: Vec<String>,
     },
