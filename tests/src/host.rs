@@ -104,6 +104,8 @@ pub struct HostProcess {
     paused: bool,
     open_files: Option<u32>,
     engine: Option<String>,
+    /// Further arguments of `telegraft serve`.
+    arguments: Vec<String>,
     /// The program, if it is not [`binary`].
     program: Option<PathBuf>,
     /// The library that simulates the disk.
@@ -134,6 +136,7 @@ impl HostProcess {
             paused: false,
             open_files: None,
             engine: None,
+            arguments: Vec::new(),
             program: None,
             preload: None,
             namespace: None,
@@ -279,6 +282,11 @@ impl HostProcess {
         self.program = Some(program);
     }
 
+    /// Gives `telegraft serve` these further arguments in place of earlier ones, from the host's next start on.
+    pub fn use_arguments(&mut self, arguments: &[&str]) {
+        self.arguments = arguments.iter().map(|argument| (*argument).to_owned()).collect();
+    }
+
     /// Starts the process. The caller must wait until the host serves.
     ///
     /// # Errors
@@ -303,6 +311,7 @@ impl HostProcess {
             command.arg(format!("--net={}", namespace.display())).arg(inner.get_program()).args(inner.get_args());
         }
         command.arg("serve").arg("--config").arg(self.config()).env("NO_COLOR", "1").env("RUST_BACKTRACE", "1");
+        command.args(&self.arguments);
         if let Some(engine) = &self.engine {
             command.arg("--test-engine").arg(engine);
         }

@@ -30,6 +30,7 @@ mod hostile;
 mod hosts;
 mod linearizable;
 mod machines;
+mod managed;
 mod manual;
 mod many;
 mod migration;

@@ -1,0 +1,13 @@
+//! Whole-cluster tests of managed certificates: clusters from `serve --create` or from a recovery file, whose hosts
+//! join with tokens and sign their own certificates.
+
+mod creation;
+mod fleet;
+mod load;
+mod moves;
+mod proof;
+mod recovery;
+mod renewal;
+mod repair;
+mod rotation;
+mod tokens;
