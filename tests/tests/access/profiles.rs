@@ -92,7 +92,9 @@ async fn a_profile_replaces_the_variables_and_flags_replace_its_parts() -> Resul
     let recovery =
         format!("format = 1\ncluster = 'a'\nsecret_keys = 'k'\nca_key = 'k'\ntoken = '{token}'\nca = {ca:?}");
     fs::write(folder.join("recovery.toml"), recovery)?;
-    refused(&shell(folder, r#""$0" whoami --profile recovery.toml"#).await?, &["recovery file", "--host ADDR"])?;
+    // Only the file's own CA may verify the default host. This is refused before any call.
+    let with_other_ca = shell(folder, r#""$0" whoami --profile recovery.toml --ca missing.pem"#).await?;
+    refused(&with_other_ca, &["127.0.0.1:7400", "does not get the profile's token"])?;
     ensure!(principal(folder, "", &format!("--profile recovery.toml --host {address}")).await? == "admin");
 
     fs::create_dir(folder.join("shop"))?;

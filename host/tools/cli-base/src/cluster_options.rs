@@ -215,12 +215,16 @@ fn flag_path(flag: Option<&str>) -> Option<PathBuf> {
 }
 
 /// The addresses of a profile. It never falls back to the default host, which may be of another cluster.
+///
+/// A recovery file does, because it has no addresses. Its CA keeps its token from any other cluster.
 fn hosts_of(file: &ProfileFile) -> Result<Vec<String>, Failure> {
+    if file.is_recovery_file {
+        return Ok(connect::hosts_to_try(Vec::new(), ""));
+    }
     let path = file.path.display();
     let hosts = &file.profile.hosts;
     if hosts.is_empty() {
-        let kind = if file.is_recovery_file { "recovery file" } else { "profile" };
-        return Err(Failure::usage(format!("the {kind} {path} has no `hosts`: name a host with --host ADDR")));
+        return Err(Failure::usage(format!("the profile {path} has no `hosts`: name a host with --host ADDR")));
     }
     if let Some(position) = hosts.iter().position(|host| connect::port_of(host).is_err()) {
         return Err(Failure::usage(format!(
@@ -269,6 +273,14 @@ mod tests {
         assert_eq!(ClusterOptions::default().named_hosts(&project), ["a:1"]);
         assert_eq!(host.named_hosts(&project), ["b:2", "c:3"]);
         assert!(profile.named_hosts(&project).is_empty());
+    }
+
+    #[test]
+    fn only_a_recovery_file_falls_back_to_the_default_host() {
+        let recovery = ProfileFile { path: "a.toml".into(), is_recovery_file: true, profile: Profile::default() };
+        assert_eq!(hosts_of(&recovery).unwrap(), ["127.0.0.1:7400"]);
+        let profile = ProfileFile { is_recovery_file: false, ..recovery };
+        assert!(hosts_of(&profile).unwrap_err().message.contains("has no `hosts`"));
     }
 
     #[test]
