@@ -10,8 +10,9 @@ use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
-use telegraft_proto::v1::{
-    Deployment, Project, WatchEvents, WriteCall, events_client::EventsClient, projects_client::ProjectsClient,
+use telegraft_proto::{
+    kv::PutRequest,
+    v1::{Deployment, Project, WatchEvents, WriteCall, events_client::EventsClient, projects_client::ProjectsClient},
 };
 use telegraft_tests::{
     cluster::{Cluster, Plan},
@@ -20,7 +21,9 @@ use telegraft_tests::{
     issuer::IssuerSite,
     polling::{PATIENCE, until},
     ports::PortBlock,
+    stream::{self, CallStream},
 };
+use tonic::Code;
 
 use crate::tls::site::{Site, channel, failed, text};
 
@@ -152,6 +155,29 @@ async fn access_control_ends_open_streams_locks_nobody_out_and_survives_a_restar
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_call_of_an_anonymous_stream_follows_the_stored_keys() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let admin = create_token(&cluster, "ada", "admin").await?;
+    let mut calls = CallStream::open(cluster.client(1)?).await?;
+    let entry = PutRequest { key: "a".into(), value: "b".into() };
+    let put = |request_id: u64| stream::write("main", "kv.v1.Kv/Put", &entry, request_id);
+    calls.call(put(1)).await??;
+
+    run_as(&cluster, 1, &admin, "cluster config access.required=true").await?.json()?;
+    let answer = calls.call(put(2)).await?;
+    ensure!(answer.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated), "{answer:?}");
+
+    run_as(&cluster, 1, &admin, "cluster config access.anonymous=write").await?.json()?;
+    calls.call(put(3)).await??;
+
+    run_as(&cluster, 1, &admin, "cluster config --unset access.anonymous").await?.json()?;
+    let answer = calls.call(put(4)).await?;
+    ensure!(answer.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated), "{answer:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_issuer_is_added_changed_and_removed() -> Result<()> {
     let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).ok().context("no key")?;
@@ -265,6 +291,7 @@ async fn a_bad_change_stores_nothing_and_concurrent_ones_all_count() -> Result<(
         ("heal.aftre=1m", "did you mean heal.after?"),
         ("heal.after=soon", "is not a duration"),
         ("data_dir=/data", "belongs to each host"),
+        ("backups.folder=", "--unset backups.folder"),
         ("access.jwt_issuer=https://login.example", "access.jwt_audience"),
         ("backups.kept=4", "set twice"),
         ("--unset backups.kept", "both set and unset"),
@@ -312,6 +339,30 @@ async fn a_restored_cluster_is_closed_again_and_resumes_its_backups_at_its_relea
     until_backups(&folder, count_before + 1).await?;
     restored.passed()?;
     original.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_records_of_another_cluster_neither_move_nor_shorten_the_backups_of_this_one() -> Result<()> {
+    let mut other = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    other.install(telegraft_modules::KV).await?;
+    let other_folder = new_folder(&other, "backups")?;
+    store(&other, &format!("backups.folder={} backups.kept=1 heal.after=1m", text(&other_folder))).await?;
+    let file = other.folder()?.join("all.tar");
+    run(&other, 1, &format!("backup {}", text(&file))).await?.json()?;
+
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let folder = new_folder(&cluster, "backups")?;
+    store(&cluster, &format!("backups.folder={}", text(&folder))).await?;
+    run(&cluster, 1, &format!("restore {} --records --replace --yes", text(&file))).await?.json()?;
+
+    let shown = run(&cluster, 1, "cluster config").await?.json()?;
+    let expected = json!([
+        { "key": "backups.folder", "value": text(&folder), "overriding_hosts": [], "failing_hosts": [] },
+        { "key": "heal.after", "value": "1m", "overriding_hosts": [], "failing_hosts": [] },
+    ]);
+    ensure!(shown["keys"] == expected && shown["backup_folder_held"] == false, "{shown}");
+    cluster.passed()?;
+    other.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

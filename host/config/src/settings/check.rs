@@ -38,6 +38,9 @@ const CLOCK_OFFSET_MIN: Duration = Duration::from_secs(1);
 /// Minimum of `disk.free_min`. A quarter of it must suffice for the files that the log writes next.
 const DISK_FREE_MIN: u64 = 256 << 20;
 
+/// Maximum of `backups.kept`.
+pub(super) const BACKUPS_KEPT_MAX: usize = 100_000;
+
 /// Returns every rule that the settings break.
 pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     let mut findings = Findings(Vec::new());
@@ -324,7 +327,7 @@ fn check_ranges(settings: &Settings, findings: &mut Findings) {
         ("backups.interval", settings.backups.interval.as_secs(), 1, u64::MAX),
         ("backups.check_interval", settings.backups.time_between_checks().as_secs(), 1, u64::MAX),
         ("backups.check_rate_max", settings.backups.check_rate_max, 1, u64::MAX),
-        ("backups.kept", settings.backups.kept as u64, 1, 100_000),
+        ("backups.kept", settings.backups.kept as u64, 1, BACKUPS_KEPT_MAX as u64),
     ];
     for (key, value, min, max) in numbers {
         if value < min || value > max {

@@ -15,12 +15,13 @@ use telegraft_ports::truncate_text;
 
 use super::{
     Settings,
-    check::check,
+    check::{BACKUPS_KEPT_MAX, check},
     keys::{Input, KEYS, Key},
     load::{LoadedSettings, Mistake, Mistakes, nearest_key},
 };
 
 const ACME_URL_KEY: &str = "tls.acme.url";
+const BACKUPS_KEPT_KEY: &str = "backups.kept";
 const ISSUERS_KEY: &str = "access.issuers";
 /// Maximum length of an unknown key in a message, in bytes.
 const KEY_BYTES_SHOWN_MAX: usize = 100;
@@ -50,7 +51,7 @@ const STORABLE_GROUPS: &[&[&str]] = &[
     &[
         BACKUP_FOLDER_KEY,
         "backups.interval",
-        "backups.kept",
+        BACKUPS_KEPT_KEY,
         "backups.log_interval",
         "backups.whole_files",
         "backups.check_interval",
@@ -118,6 +119,12 @@ impl LoadedSettings {
         }
         // A host that cannot tell whether access control is wanted must not be open.
         settings.access.required |= unusable.contains_key(ACCESS_REQUIRED_KEY);
+        // Nor may it remove the backups that the unusable values would keep.
+        let writes_backups = !settings.backups.folder.as_os_str().is_empty();
+        let lacks_backup_values = unusable.keys().any(|path| path.starts_with("backups."));
+        if writes_backups && lacks_backup_values && !self.origins.contains_key(BACKUPS_KEPT_KEY) {
+            settings.backups.kept = BACKUPS_KEPT_MAX;
+        }
         let is_overridden = |key: &&'static Key| {
             let Some(value) = values.get(key.path) else { return false };
             let mut with_stored_value = settings.clone();
@@ -163,6 +170,13 @@ impl LoadedSettings {
         let mut mistakes: Vec<Mistake> = named_keys.filter_map(|path| key_mistake(path)).collect();
         for path in unset.iter().filter(|path| set.contains_key(*path)) {
             mistakes.push(Mistake { key: path.clone(), message: "cannot be both set and unset".to_owned() });
+        }
+        // A script's unset variable must not end the backups, or take the certificates from the sites.
+        for path in [BACKUP_FOLDER_KEY, ACME_URL_KEY] {
+            if set.get(path).is_some_and(String::is_empty) {
+                let message = format!("is empty; if you mean to turn this off, use `--unset {path}`");
+                mistakes.push(Mistake { key: path.to_owned(), message });
+            }
         }
         let mut values = stored.clone();
         values.retain(|path, _| !unset.contains(path));
@@ -315,6 +329,14 @@ mod tests {
     }
 
     #[test]
+    fn a_host_with_its_own_folder_removes_no_backups_while_their_stored_values_are_unusable() {
+        let own = host(&[(BACKUP_FOLDER_KEY, "/mnt/backups")]);
+        let kept = |stored: &[(&str, &str)]| own.with_values(&map(stored)).settings.backups.kept;
+        assert_eq!(kept(&[(BACKUPS_KEPT_KEY, "30")]), 30);
+        assert_eq!(kept(&[(BACKUPS_KEPT_KEY, "30"), ("backups.interval", "nightly")]), BACKUPS_KEPT_MAX);
+    }
+
+    #[test]
     fn a_value_from_another_version_blocks_no_change_and_can_be_removed() {
         let stored = map(&[("access.later", "1"), ("backups.kept", "all")]);
         let changed = host(&[]).check_change(&stored, &map(&[("heal.after", "1m")]), &["access.later".to_owned()]);
@@ -333,6 +355,8 @@ mod tests {
             ("access.jwt_issuer", "https://login.example", "access.jwt_audience: must be set"),
             (ISSUERS_KEY, with_file, "cannot name a `keys_file`"),
             (BACKUP_FOLDER_KEY, "backups", "absolute path"),
+            (BACKUP_FOLDER_KEY, "", "--unset backups.folder"),
+            (ACME_URL_KEY, "", "--unset tls.acme.url"),
             (ACME_URL_KEY, "https://ca.example/directory", "secrets.key_file"),
         ] {
             let found = refusal(&own, &[(key, value)]);

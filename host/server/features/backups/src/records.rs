@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ClusterFeature, State, kind_name, project_of, records};
+use telegraft_directory::{BACKUP_FOLDER_KEY, ClusterFeature, State, kind_name, project_of, records};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{
         AccessKind, AccessRecord, ClusterRecords, RestoreRecords, Rule, RuleKind, SavedPosition, SavedWebhook,
-        SealedAuthority, SetHold, WebhookProgress, WebhookRecord, directory_command::Body,
+        SealedAuthority, SetHold, Setting, WebhookProgress, WebhookRecord, directory_command::Body,
     },
     v1::{Deployment, RestoredRecord, RestoredRecords, SaveRecords, restored_record::Result as RestoreOutcome},
 };
@@ -165,6 +165,9 @@ pub async fn restore(
         restored.records = leave_out_revoked(&mut saved, &state, is_own_cluster);
     }
     restored.records.extend(leave_out_newer(&mut saved.rules, state.level));
+    if !is_own_cluster {
+        restored.records.extend(leave_out_backup_keys(&mut saved.configuration, &state));
+    }
     // A role must exist before it is granted.
     saved.access.sort_by_key(|record| record.kind() != AccessKind::Role);
     let is_foreign = has_tombstones && !is_own_cluster;
@@ -245,6 +248,24 @@ fn leave_out_revoked(saved: &mut ClusterRecords, state: &State, is_own: bool) ->
         name: token.name,
         result: RestoreOutcome::Kept.into(),
         reason: "it was revoked or rotated after the backup".to_owned(),
+    };
+    left_out.map(kept).collect()
+}
+
+/// Takes the keys `backups.…` out of another cluster's `saved` configuration, if this cluster stores a location of its
+/// own. They could stop its backups, or remove some. Returns their results.
+fn leave_out_backup_keys(saved: &mut Vec<Setting>, state: &State) -> Vec<RestoredRecord> {
+    let stored = state.configuration.values();
+    if !stored.contains_key(BACKUP_FOLDER_KEY) || state.configuration.is_backup_folder_held() {
+        return Vec::new();
+    }
+    let left_out =
+        saved.extract_if(.., |key| key.name.starts_with("backups.") && stored.get(&key.name) != Some(&key.value));
+    let kept = |key: Setting| RestoredRecord {
+        kind: records::CONFIGURATION_KEY.to_owned(),
+        name: key.name,
+        result: RestoreOutcome::Kept.into(),
+        reason: "this cluster has backups of its own; `telegraft cluster config` changes their keys".to_owned(),
     };
     left_out.map(kept).collect()
 }
