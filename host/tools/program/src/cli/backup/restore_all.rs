@@ -56,6 +56,9 @@ const AT_ONCE: usize = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two such attempts.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
+/// What a failure adds if it has kept the keys of access control from being restored.
+const ACCESS_KEYS_NOTE: &str = "The backup's keys of access control come last, so this cluster may still be open to \
+                                everyone. `telegraft whoami` says whether it is";
 
 /// What is restored, and how.
 #[derive(Clone, Copy, Default)]
@@ -239,9 +242,15 @@ pub async fn run<'p>(
     let names: Vec<&str> = plan.machines.iter().map(|one| &*one.name).collect();
     let among = Selector(if options.selector.is_empty() { "*" } else { options.selector });
     let mismatches = projects::compare(connection, &names, among).await;
-    // This is the last call, because the caller may have no permission afterwards.
-    if record_steps.is_some() && rest.is_none() {
-        rest = report.send(connection, &records::access_configuration(plan), options.replace).await.err();
+    if record_steps.is_some() {
+        // This makes the last call, because the caller may have no permission afterwards.
+        if rest.is_none() {
+            let restore_steps = RestoreSteps { connection, plan, compiler, options };
+            rest = restore_steps.finish_records(&mut report).await.err();
+        }
+        if !records::access_configuration(plan).configuration.is_empty() {
+            rest = rest.map(|failure| failure.with_note(ACCESS_KEYS_NOTE));
+        }
     }
     let records = record_steps.map(|_| report);
     Ok(RestoreReport {
@@ -367,10 +376,28 @@ impl RestoreSteps<'_> {
             projects::fit_records_to_machines(connection, &mut last).await?;
         }
         report.send(connection, &last, options.replace).await?;
+        self.warn_of_machines_that_writes_would_create(&last).await
+    }
+
+    /// Tells the cluster that its records are restored, and restores the keys of access control. They must come in this
+    /// order, because those keys may refuse the caller.
+    async fn finish_records(self, report: &mut RecordsReport) -> Result<(), Failure> {
+        let Self { connection, plan, options, .. } = self;
         if report.refused().is_empty() {
             unfinished::report_restored_records(connection).await?;
         }
-        self.warn_of_machines_that_writes_would_create(&last).await
+        let sent = report.send(connection, &records::access_configuration(plan), options.replace).await;
+        if sent.is_err() {
+            // A cluster that may still be open must not look complete. The user learns of the first failure only.
+            let intent = RestoreIntent {
+                command: options.command_to_continue(plan),
+                names: Vec::new(),
+                records: true,
+                replaces_through: options.continues.unwrap_or(0),
+            };
+            let _ = unfinished::record(connection, intent).await;
+        }
+        sent
     }
 
     /// Warns if the cluster lacks a machine of the backup, and a restored template would let a write create an empty
