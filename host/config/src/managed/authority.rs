@@ -196,6 +196,12 @@ impl ManagedAuthority {
         self.pin
     }
 
+    /// Whether `pin` is that of the current CA, or of an earlier one.
+    pub fn has_ca_with_pin(&self, pin: CaPin) -> bool {
+        let cas = Pem::from_text("the CAs", &self.own_cas()).certificates().unwrap_or_default();
+        cas.iter().any(|ca| CaPin::from_certificate(ca) == Some(pin))
+    }
+
     /// When the current CA expires.
     pub fn expires(&self) -> SystemTime {
         self.facts.expires

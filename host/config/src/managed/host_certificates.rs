@@ -14,13 +14,16 @@ use super::{
     folder::HostCredentials,
 };
 use crate::tls::{
-    authority::{BACKDATING, CA_LIFETIME, IssuedCertificate, Usage, Validity, since_epoch},
+    authority::{CA_LIFETIME, IssuedCertificate, Usage, Validity, since_epoch},
     credentials::anonymous_peer_config,
     pem::Pem,
 };
 
 /// Minimum lifetime of a host's certificates.
 pub const CERTIFICATE_LIFETIME_MIN: Duration = Duration::from_secs(10);
+/// How long before its signing a certificate is valid, at most. A host signs at each start, and by its own clock, which
+/// may then be wrong by a time zone.
+const BACKDATING_MAX: Duration = Duration::from_hours(24);
 /// The addresses that every server certificate has.
 const LOCAL_ADDRESSES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -105,7 +108,7 @@ impl HostCertificates {
         let HostCredentials { name, client_authority, peer_authority, .. } = credentials;
         let life = Duration::from_secs(lifetime.min(CA_LIFETIME).as_secs());
         // A port warns in the last quarter of the whole validity. A longer backdating would move that before the renewal.
-        let backdating = BACKDATING.min(Duration::from_secs(life.as_secs() / 10));
+        let backdating = BACKDATING_MAX.min(Duration::from_secs(life.as_secs() / 10));
         let start = since_epoch(now);
         let validity =
             Validity { from: UNIX_EPOCH + start.saturating_sub(backdating), until: UNIX_EPOCH + start + life };

@@ -173,6 +173,23 @@ async fn a_ca_from_a_wrong_clock_works_and_can_be_rotated() {
 }
 
 #[test]
+fn a_host_whose_clock_is_ahead_by_a_time_zone_is_accepted() {
+    let now = SystemTime::now();
+    let credentials = create_credentials(now);
+    let ahead = HostCertificates::issue(&credentials, &[], DAY * 30, now + Duration::from_hours(14)).unwrap();
+    peer_port(&credentials).verify(&ahead.peer.chain.certificates().unwrap(), now).unwrap();
+}
+
+#[test]
+fn an_authority_knows_the_pins_of_its_predecessors_and_no_others() {
+    let now = SystemTime::now();
+    let first = ManagedAuthority::create(AuthorityRole::Client, now).unwrap();
+    let second = first.rotate(now).unwrap();
+    assert!(second.has_ca_with_pin(second.pin()) && second.has_ca_with_pin(first.pin()));
+    assert!(!first.has_ca_with_pin(second.pin()));
+}
+
+#[test]
 fn a_rotation_is_due_in_the_last_fifth() {
     let now = SystemTime::now();
     let authority = ManagedAuthority::create(AuthorityRole::Peer, now).unwrap();
@@ -184,7 +201,7 @@ fn a_rotation_is_due_in_the_last_fifth() {
 fn certificates_are_renewed_before_their_last_quarter_and_when_the_clock_jumps() {
     let now = UNIX_EPOCH + DAY * 20_000;
     let credentials = create_credentials(now);
-    for (lifetime, backdating_seconds) in [(CERTIFICATE_LIFETIME_MIN, 1), (DAY * 30, 3_600)] {
+    for (lifetime, backdating_seconds) in [(CERTIFICATE_LIFETIME_MIN, 1), (DAY * 30, 86_400)] {
         let certificates = HostCertificates::issue(&credentials, &[], lifetime, now).unwrap();
         let (_, facts) = certificates.peer.chain.first_certificate().unwrap();
         let backdating = Duration::from_secs(backdating_seconds);
@@ -193,7 +210,7 @@ fn certificates_are_renewed_before_their_last_quarter_and_when_the_clock_jumps()
         let wait = certificates.time_until_renewal(now);
         assert!((lifetime / 2..=lifetime * 2 / 3).contains(&wait), "{wait:?}");
         assert!(lifetime / 3 > (lifetime + backdating) / 4);
-        assert_eq!(certificates.time_until_renewal(now - DAY), Duration::ZERO);
+        assert_eq!(certificates.time_until_renewal(now - DAY * 2), Duration::ZERO);
         assert_eq!(certificates.time_until_renewal(now + lifetime), Duration::ZERO);
         assert!(certificates.were_issued_for(&credentials, &[], lifetime));
         assert!(!certificates.were_issued_for(&rotate_both(&credentials), &[], lifetime));

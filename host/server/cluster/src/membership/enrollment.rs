@@ -10,6 +10,9 @@ pub trait Enrollment: Send + Sync {
     /// The peer addresses in the host's join token. Empty if it has none that can be read.
     fn token_addresses(&self) -> Vec<String>;
 
+    /// Whether the host has the credentials of the cluster that has made its join token.
+    fn is_token_from_own_cluster(&self) -> bool;
+
     /// Whether the host has the credentials of an existing cluster.
     fn is_enrolled(&self) -> bool;
 

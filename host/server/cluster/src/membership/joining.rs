@@ -129,8 +129,13 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
     let token_addresses = enrollment.map(Enrollment::token_addresses).unwrap_or_default();
     let has_token = !token_addresses.is_empty();
     if has_token {
-        // They are stored, because the token may be gone at the next start.
-        unadmitted.join = token_addresses;
+        // A host that replaces itself has noted the present members, and those in its old token may all be gone.
+        if !enrollment.is_some_and(Enrollment::is_token_from_own_cluster) {
+            unadmitted.join.clear();
+        }
+        // The token's addresses are stored, because it may be gone at the next start.
+        unadmitted.join.retain(|address| !token_addresses.contains(address));
+        unadmitted.join.extend(token_addresses);
     }
     let mut others: Vec<&String> = settings.join.iter().chain(listed).collect();
     others.extend(unadmitted.join.iter().filter(|other| !others.contains(other)).collect::<Vec<_>>());

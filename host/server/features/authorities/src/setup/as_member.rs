@@ -49,10 +49,14 @@ impl StartingMember<'_> {
         let inputs = self.inputs;
         let stored = inputs.read_credentials();
         let has_begun_move = matches!(&stored, Ok(Some(credentials)) if is_moving(credentials));
-        let lacks_operators_files = inputs.admin_folder().is_some_and(|folder| !may_exist(&folder.recovery_file()));
-        let is_move_interrupted = has_begun_move && !self.has_had_credentials && lacks_operators_files;
+        // Without these files, nobody would have the cluster's first tokens or its recovery file.
+        let has_operators_files = inputs.admin_folder().is_some_and(|folder| may_exist(&folder.recovery_file()));
+        let is_move_interrupted = has_begun_move && !self.has_had_credentials && !has_operators_files;
+        // Only a cluster that has its CAs makes join tokens, and it may have got them from another host.
+        let is_move_overtaken = has_begun_move && inputs.settings.has_join_token();
+        let can_resume = !is_move_interrupted && !is_move_overtaken;
         let problem = match stored {
-            Ok(Some(credentials)) if !is_move_interrupted => return self.resume(credentials).map(|()| None),
+            Ok(Some(credentials)) if can_resume => return self.resume(credentials).map(|()| None),
             Ok(_) => None,
             Err(error) => Some(error),
         };
@@ -74,6 +78,13 @@ impl StartingMember<'_> {
             return Err(lost_credentials(&inputs.own.folder, problem));
         }
         let Some(folder) = inputs.admin_folder() else {
+            if has_begun_move {
+                return Err(mistake(format!(
+                    "the move to managed certificates was interrupted before the cluster got them. To complete it, start \
+                     this host with `--create DIR` again. To do without them, remove {}",
+                    inputs.own.folder.name().display()
+                )));
+            }
             return Err(mistake(
                 "this host is a member of a cluster without managed certificates, which has no recovery file: remove \
                  `recovery_file`. To move the cluster to them, see docs/operating/tls.md",
@@ -161,7 +172,7 @@ impl StartingMember<'_> {
             format!("{} has the files of another cluster: name a new folder", folder.0.display())
         } else {
             let moving = Move { cluster: self.member.cluster.clone(), certificate_name: self.recorded_name(state) };
-            create_files(&self.inputs.own, folder, self.inputs.read_operators_keys()?, Some(moving))?;
+            create_files(&self.inputs.own, folder, self.inputs.read_keys_to_keep(is_repeated)?, Some(moving))?;
             tracing::info!(
                 "next, run `telegraft cluster invite` with the flags that you have used so far, and restart each other host \
                  with `--join` and that token (docs/operating/tls.md)"

@@ -115,7 +115,7 @@ async fn with_admin_folder(
         CreationStep::WriteFiles => {
             refuse_existing_cluster(other_hosts).await?;
             lock.create()?;
-            create_files(own, folder, inputs.read_operators_keys()?, None)?;
+            create_files(own, folder, inputs.read_keys_to_keep(is_founding)?, None)?;
         }
         CreationStep::CreateCluster => {
             stored.map(|credentials| own.resume(credentials)).transpose()?;

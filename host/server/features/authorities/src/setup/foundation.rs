@@ -64,7 +64,7 @@ impl Foundation {
 }
 
 /// Creates the CAs and the first tokens, and writes the credentials folder and then the operator's `folder`. `own_keys`
-/// are those of the host's `secrets.key_file`, if it has one. Until this has ended, it can be repeated. Blocks.
+/// are the keys of secrets that the host has already, if any. Until this has ended, it can be repeated. Blocks.
 pub(super) fn create_files(
     own: &OwnCredentials,
     folder: &AdminFolder<'_>,

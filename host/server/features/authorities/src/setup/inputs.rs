@@ -45,9 +45,11 @@ impl Inputs {
         keys.with_context(|| format!("{} cannot be used", self.settings.secrets.key_file.display()))
     }
 
-    /// The keys of secrets, if the operator has named a file for them.
-    pub(super) fn read_operators_keys(&self) -> anyhow::Result<Option<SecretKeys>> {
-        if self.settings.secrets.key_file == self.own.folder.key_file() { Ok(None) } else { self.read_keys().map(Some) }
+    /// The keys of secrets that `--create` takes instead of new ones: those of the operator's file, or those of the
+    /// attempt that `is_repeated`. Each new key would leave a file, and a supervisor repeats a failing start without end.
+    pub(super) fn read_keys_to_keep(&self, is_repeated: bool) -> anyhow::Result<Option<SecretKeys>> {
+        let has_operators_file = self.settings.secrets.key_file != self.own.folder.key_file();
+        if has_operators_file || is_repeated { self.read_keys().map(Some) } else { Ok(None) }
     }
 
     /// The credentials in the folder. Fails if they or their keys of secrets are damaged.

@@ -171,6 +171,11 @@ impl Setup {
                 reasons.push("if there is no cluster yet, create it with `telegraft cluster init`".to_owned());
             } else if reasons.is_empty() {
                 reasons.push("it knows no other host: give it a member's peer address in `join`".to_owned());
+            } else if newcomer.member().is_some() {
+                // A member does not vote while it waits here, and an enrollment needs a majority.
+                let advice = "if the cluster has no majority without this host, start it with `--recovery-file` instead \
+                              of the token";
+                reasons.push(advice.to_owned());
             }
             let message = format!("this host has not enrolled yet, and tries again; {}", reasons.join("; "));
             if newcomer.set_wait_reason(message.clone()) {
@@ -221,6 +226,11 @@ impl Setup {
 impl Enrollment for Setup {
     fn token_addresses(&self) -> Vec<String> {
         self.prospects.ticket.as_ref().map(|ticket| ticket.addresses.clone()).unwrap_or_default()
+    }
+
+    fn is_token_from_own_cluster(&self) -> bool {
+        let Some(ticket) = &self.prospects.ticket else { return false };
+        self.own.stored().is_some_and(|credentials| credentials.client_authority.has_ca_with_pin(ticket.pin))
     }
 
     fn is_enrolled(&self) -> bool {

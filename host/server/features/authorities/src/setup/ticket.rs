@@ -21,7 +21,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What proves to a cluster that this host may enroll, and to this host that it is the right cluster.
 pub(super) struct Ticket {
-    pin: CaPin,
+    pub(super) pin: CaPin,
     secret: TokenSecret,
     /// Empty for a recovery file, which also fits a restored cluster.
     cluster_id: String,
@@ -115,7 +115,9 @@ impl Ticket {
     /// The error that ends the host after these answers of one round. `None` if it should ask again.
     pub(super) fn final_error(&self, setbacks: &[Setback]) -> Option<anyhow::Error> {
         let find = |kind| setbacks.iter().find(|setback| setback.kind == kind);
-        let advice = "Start this host with a new join token, which `telegraft cluster invite` prints";
+        // A member whose disk is missing takes itself for a new host, and finds the token with which it once joined.
+        let advice = "If this host was a member, check first that its disk is mounted. Otherwise start it with a new join \
+                      token, which `telegraft cluster invite` prints";
         if let Some(refusal) = find(SetbackKind::Refused) {
             return Some(mistake(format!("the cluster refuses {} ({}). {advice}", self.name, refusal.message)));
         }
@@ -159,5 +161,12 @@ mod tests {
         assert!(gives_up(&[Other, Refused]) && gives_up(&[OtherCluster]) && gives_up(&[Unreachable, OtherCluster]));
         assert!(!gives_up(&[]) && !gives_up(&[Unreachable]));
         assert!(!gives_up(&[OtherCluster, Other]) && !gives_up(&[OtherCluster, NoCluster]));
+    }
+
+    #[test]
+    fn a_refusal_asks_for_the_disk_before_it_advises_a_new_token() {
+        let ticket = Ticket::from_recovery_file(&RecoveryFile::create("shop", SystemTime::now()).unwrap());
+        let message = ticket.final_error(&[Setback { kind: Refused, message: String::new() }]).unwrap().to_string();
+        assert!(message.find("disk is mounted").unwrap() < message.find("cluster invite").unwrap(), "{message}");
     }
 }
