@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
     sys::statvfs::statvfs,
@@ -23,7 +23,7 @@ use telegraft_lockstep::{Progress, Run};
 use telegraft_tests::tellers::has_calls;
 
 use crate::{
-    plan::Plan,
+    plan::{Plan, name},
     tally::Tally,
     world::{COMPILED, JOURNAL},
 };
@@ -54,6 +54,11 @@ struct Campaign<'a> {
 
 /// Runs the worlds of a plan.
 pub fn run(plan: &Plan) -> Result<()> {
+    if plan.is_managed()
+        && let Some(operation) = plan.operations.iter().find(|operation| !operation.suits_managed())
+    {
+        bail!("no world with managed certificates can play {}: give it a campaign of its own", name(operation));
+    }
     // Templates, imports and shrinking came with rollouts.
     let no_rollouts = plan.no_rollouts || !has_command(&plan.program()?, &["rollout"])?;
     let no_healing = plan.no_healing || !has_command(&plan.program()?, &["cluster", "healing"])?;

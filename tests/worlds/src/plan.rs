@@ -34,6 +34,9 @@ pub struct Plan {
     /// Draw only these faults
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub faults: Vec<Fault>,
+    /// Give each cluster managed certificates [default: one in eight, or each if --operations needs them]
+    #[arg(long)]
+    pub managed: bool,
     /// Let hosts retry writes for longer than machines remember them. This reintroduces a bug
     #[arg(long)]
     pub no_expiry: bool,
@@ -229,6 +232,18 @@ pub enum Operation {
     RollingRestart,
     /// Makes one controller of one host hang or fail
     BreakController,
+    /// Changes the settings that the cluster stores
+    ChangeSettings,
+    /// Rotates one managed CA or both
+    RotateCa,
+    /// Does that while a host is down, until its certificates have expired
+    MissRotation,
+    /// Begins that, and keeps all hosts down until their certificates have expired
+    OutliveCertificates,
+    /// Invites a host, and may rotate a CA while it enrolls
+    InviteHost,
+    /// Removes a host from a cluster with managed certificates, and starts it again; invites one if there are few
+    ExpelHost,
     /// Writes while the bucket of the scheduled backups is down, slow or locked, and restores from it afterward
     BreakBucket,
     /// Damages or removes an object of an idle machine's backups in the bucket
@@ -356,6 +371,8 @@ impl Operation {
             }
             O::Drain | O::Resize | O::Move | O::Replace | O::Clone | O::Upgrade => Some(Load::Names),
             O::MountLate => Some(Load::Names),
+            O::RotateCa | O::MissRotation | O::OutliveCertificates | O::InviteHost | O::ExpelHost => Some(Load::Names),
+            O::ChangeSettings => None,
             O::RenameTellers => Some(Load::Tellers),
             O::RestoreShops | O::RestoreShop | O::DropShop | O::RestoreRecords => Some(Load::Shops),
             O::CopyMachine | O::CopyCluster | O::CopyDisk | O::LoseCluster | O::RecoverCluster => Some(Load::Shops),
@@ -423,12 +440,28 @@ impl Operation {
         matches!(self, Self::BreakBucket | Self::DamageBackup)
     }
 
+    /// Whether the cluster must have managed certificates.
+    pub fn needs_managed(self) -> bool {
+        matches!(self, Self::RotateCa | Self::MissRotation | Self::OutliveCertificates)
+            || matches!(self, Self::InviteHost | Self::ExpelHost)
+    }
+
+    /// Whether the cluster may have them. No world gives its hosts a recovery file, which a second cluster would need.
+    pub fn suits_managed(self) -> bool {
+        self.needs_managed()
+            || matches!(self, Self::CreateOrDrop | Self::Rename | Self::Restore | Self::Revoke | Self::Snapshot)
+            || matches!(self, Self::Drain | Self::Resize | Self::Move | Self::Replace | Self::Upgrade)
+            || matches!(self, Self::Import | Self::Shrink | Self::Endure | Self::ChangeSettings)
+    }
+
     /// Whether it needs what came with feature level 13.
     fn needs_level_13(self) -> bool {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
             || matches!(self, Self::SlowLinks | Self::BreakController | Self::Queue)
             || self.needs_bucket()
             || self.has_ledger()
+            || self.needs_managed()
+            || self == Self::ChangeSettings
     }
 
     /// Whether it waits for the cluster to move replicas by itself.
@@ -467,7 +500,8 @@ impl Plan {
             return self.operations.clone();
         }
         let is_missing = |one: Operation| {
-            (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
+            (self.managed && !one.suits_managed())
+                || (self.no_rollouts && matches!(one, FirstWrites | Rollout | Import | Shrink | Deploy))
                 || ((self.no_rollouts || self.no_healing) && one.needs_revisions())
                 || (self.no_healing
                     && (matches!(one, Endure | Deploy | CloseRoute | Replicas | Operation::Crowd | Operation::Differ)
@@ -482,6 +516,11 @@ impl Plan {
         Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()
     }
 
+    /// Whether each world has managed certificates.
+    pub fn is_managed(&self) -> bool {
+        self.managed || self.operations.iter().any(|operation| operation.needs_managed())
+    }
+
     /// The faults from which a world draws.
     pub fn faults(&self) -> &[Fault] {
         if self.faults.is_empty() { Fault::value_variants() } else { &self.faults }
@@ -492,6 +531,7 @@ impl Plan {
         self.operations.is_empty()
             && self.faults.is_empty()
             && self.hosts.is_none()
+            && !self.managed
             && !self.no_calls
             && !self.no_rollouts
             && !self.no_healing
@@ -501,6 +541,7 @@ impl Plan {
     /// The arguments that, with a seed and a program, decide what happens in a world.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![format!("--episodes={}", self.episodes)];
+        arguments.extend(self.managed.then(|| "--managed".to_owned()));
         arguments.extend(self.no_expiry.then(|| "--no-expiry".to_owned()));
         arguments.extend(self.no_calls.then(|| "--no-calls".to_owned()));
         arguments.extend(self.no_rollouts.then(|| "--no-rollouts".to_owned()));

@@ -32,6 +32,11 @@ pub const COMPILED: &str = "modules";
 pub const FILES: &str = "files";
 /// The token of the operator and of most calls.
 pub const ADMIN_TOKEN: &str = "the-admin-token-of-a-simulated-world";
+/// The file with the newest join token, in the worlds that have managed certificates.
+pub const JOIN_TOKEN_FILE: &str = "join.token";
+/// The lifetimes of managed certificates from which a world draws. A certificate is backdated by a tenth of its lifetime,
+/// which must cover [`SKEW`].
+const CERTIFICATE_LIFETIMES: [Duration; 2] = [Duration::from_secs(40), Duration::from_secs(50)];
 /// The time within which a revocation must take effect on all hosts.
 pub const REVOCATION_TIME: Duration = Duration::from_secs(3);
 /// By how much a host's wall clock may be wrong.
@@ -91,6 +96,8 @@ pub struct Hosts {
     /// See [`Script::used_memory_gib`].
     used_memory_gib: &'static [u64],
     pub backups: Option<Backups>,
+    /// `tls.certificate_lifetime`, if the cluster has managed certificates.
+    pub certificate_lifetime: Option<Duration>,
     all: RefCell<BTreeMap<u8, Host>>,
     /// The hosts that belong to the cluster, as far as the operator knows.
     pub members: RefCell<Vec<u8>>,
@@ -190,13 +197,19 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 impl Hosts {
-    /// Starts the first hosts, which belong to no cluster yet.
+    /// Starts the first hosts, which belong to no cluster yet. With managed certificates, all but one wait for a join
+    /// token, and do not run yet.
     pub async fn start(stage: &Rc<Stage>, plan: &Plan, script: &Script) -> Result<Rc<Self>> {
         fs::write("admin.token", ADMIN_TOKEN)?;
         let wires = Wires::new(stage);
         let mut settings = settings(stage);
         let size = script.hosts;
-        if !plan.no_calls {
+        let certificate_lifetime = script.is_managed.then(|| stage.pick(&CERTIFICATE_LIFETIMES));
+        if let Some(lifetime) = certificate_lifetime {
+            settings.push(("TELEGRAFT_TLS_CERTIFICATE_LIFETIME", format!("{}s", lifetime.as_secs())));
+            // Only the hosts use TLS, and not the clients or the operator.
+            settings.push(("TELEGRAFT_TLS_CLIENT_PLAINTEXT", "accept".to_owned()));
+        } else if !plan.no_calls {
             fs::write("secrets.key", "ab".repeat(32))?;
             settings.push(("TELEGRAFT_SECRETS_KEY_FILE", "secrets.key".to_owned()));
         }
@@ -246,6 +259,7 @@ impl Hosts {
             replicas: script.replicas(),
             used_memory_gib: script.used_memory_gib(),
             backups,
+            certificate_lifetime,
             all,
             members,
             engine,
@@ -256,10 +270,17 @@ impl Hosts {
         for _ in 0..size {
             let host = hosts.add().await?;
             hosts.members.borrow_mut().push(host);
-            hosts.run(host)?;
+            if host == 1 || !script.is_managed {
+                hosts.run(host)?;
+            }
         }
         hosts.stage.spawn(hosts.clone().watch());
         Ok(hosts)
+    }
+
+    /// See [`Script::is_managed`].
+    pub fn is_managed(&self) -> bool {
+        self.certificate_lifetime.is_some()
     }
 
     pub fn requires_access(&self) -> bool {
@@ -464,6 +485,13 @@ impl Hosts {
                 .args(["--join", &others.join(",")])
                 .envs(self.backups().map(|folder| ("TELEGRAFT_BACKUPS_FOLDER", folder)));
         }
+        // A host keeps these flags, as in a service's file. A member must ignore them.
+        if self.is_managed() && host == 1 {
+            command.args(["--create", "admin"]);
+        }
+        if Path::new(JOIN_TOKEN_FILE).exists() {
+            command.args(["--join-token-file", JOIN_TOKEN_FILE]);
+        }
         command.args(["--client-listen", &address(host), "--http-listen", &http_address(host)]);
         command.args(["--peer-listen", &listening(host), "--peer-address", &announced(host)]);
         if let engine @ 1.. = self.with(host, |host| host.engine) {
@@ -497,7 +525,7 @@ impl Hosts {
         self.kill(host)
     }
 
-    /// Starts a host that was taken out, and counts it as a member again.
+    /// Starts a host that is new or was taken out, and counts it as a member.
     pub fn bring_back(&self, host: u8) -> Result<()> {
         self.members.borrow_mut().push(host);
         self.run(host)

@@ -20,6 +20,8 @@
 //! | `desk.rs` | a project's deployments, and the webhooks that it gets |
 //! | `gate.rs`, `overlap.rs` | routes that are flooded and closed, and secrets that are rotated |
 //! | `authority.rs`, `certificates.rs` | a CA, and the cluster's orders there |
+//! | `managed.rs` | managed certificates: rotations, invitations, removals and long outages |
+//! | `stored_settings.rs` | changes of the settings that the cluster stores |
 //! | `studio.rs`, `revisions.rs` | a project's versions, and its rollbacks, rival deployers and restores |
 //! | `ledger.rs`, `migrations.rs` | a project with named migrations, and its deployments, rollbacks and restores |
 //! | `cabinet.rs`, `attachments.rs` | a project's files, and their removal after restores, copies and drops |
@@ -81,6 +83,7 @@ mod imports;
 mod late_mount;
 mod ledger;
 mod lobby;
+mod managed;
 mod migrations;
 mod money;
 mod operations;
@@ -98,6 +101,7 @@ mod shops;
 mod signals;
 mod slow_links;
 mod stage;
+mod stored_settings;
 mod studio;
 mod tabs;
 mod tenants;
@@ -131,6 +135,7 @@ use self::{
     hosts::Hosts,
     idlers::Idlers,
     lobby::{Lobby, PROVIDER_ADDRESS},
+    managed::Managed,
     migrations::Migrations,
     money::Money,
     operations::Operations,
@@ -224,6 +229,7 @@ struct World {
     desk: Desk,
     studio: Studio,
     idlers: Idlers,
+    managed: Managed,
     operations: Operations,
     faults: Faults,
 }
@@ -237,6 +243,10 @@ impl World {
         let hosts = Hosts::start(&stage, plan, script).await?;
         let operator = Operator::new(&stage, &hosts, plan.program()?);
         operator.create_cluster().await.context("creating the cluster")?;
+        let managed = Managed::default();
+        if hosts.is_managed() {
+            managed.check(&operator, &hosts).await.context("creating the cluster")?;
+        }
         let clients = Clients::new(&stage, &hosts);
         let outside = Outside::start(&stage).await?;
         let authority = if script.plays(Operation::Certify) {
@@ -282,6 +292,7 @@ impl World {
             desk,
             studio: Studio::default(),
             idlers: Idlers::default(),
+            managed,
             operations,
             faults,
         })
@@ -330,6 +341,9 @@ impl World {
             stage.note(format_args!("{EPISODE}{title}"));
             let episode = Episode { stage, hosts, operator, faults, fault, cast: operations.cast() };
             self.play_one(operation, &episode).await.context(title.clone())?;
+            if hosts.is_managed() {
+                self.managed.check(operator, hosts).await.context(title.clone())?;
+            }
             if let Some(backups) = &hosts.backups {
                 backups.forget_killed_restores()?;
             }
@@ -379,6 +393,12 @@ impl World {
             Operation::RunOutOfSpace => Growth::prepare(episode, operator).await?.run_out_of_space().await?,
             Operation::RollingRestart => restarts::play(episode, operator, &self.idlers).await?,
             Operation::BreakController => controllers::play(episode, operator).await?,
+            Operation::ChangeSettings => stored_settings::play(episode).await?,
+            Operation::RotateCa => self.managed.rotate(episode).await?,
+            Operation::MissRotation => managed::miss_rotation(episode).await?,
+            Operation::OutliveCertificates => managed::outlive_certificates(episode).await?,
+            Operation::InviteHost => managed::invite_host(episode).await?,
+            Operation::ExpelHost => self.managed.expel_host(episode, operations).await?,
             Operation::BreakBucket => bucket_faults::break_bucket(episode).await?,
             Operation::DamageBackup => bucket_faults::damage_backup(episode).await?,
             Operation::RollBack => vault(3).await?.roll_back().await?,

@@ -20,7 +20,7 @@ use tonic::{Request, transport::Channel};
 
 use super::{
     backups::BUCKET_VARIABLES,
-    hosts::{ADMIN_TOKEN, HEAL_AFTER, Hosts, address},
+    hosts::{ADMIN_TOKEN, HEAL_AFTER, Hosts, JOIN_TOKEN_FILE, address},
     outside::{SECRET, SECRET_PREFIX, URL},
     stage::Stage,
 };
@@ -184,9 +184,20 @@ impl Operator {
     }
 
     pub async fn create_cluster(&self) -> Result<()> {
-        self.stage.until("there is no cluster", async || self.at(1, "cluster init").await).await?;
+        if self.hosts.is_managed() {
+            self.stage.until("there is no cluster", async || self.invite(1).await).await?;
+            self.hosts.members().into_iter().try_for_each(|host| self.hosts.run(host))?;
+        } else {
+            self.stage.until("there is no cluster", async || self.at(1, "cluster init").await).await?;
+        }
         self.until_healthy().await?;
         self.at(1, "module activate kv.wasm").await.map(drop)
+    }
+
+    /// Creates an invitation at a host. The hosts that start from now on get its join token.
+    pub async fn invite(&self, host: u8) -> Result<()> {
+        let invitation = self.at(host, "cluster invite").await?;
+        Ok(fs::write(JOIN_TOKEN_FILE, invitation["token"].as_str().context("no join token")?)?)
     }
 
     /// Lets the machines of a prefix charge cards, with a secret of their own.

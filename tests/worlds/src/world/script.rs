@@ -10,11 +10,17 @@ const OPERATIONS_MAX: usize = 3;
 const FAULTS_MAX: usize = 4;
 /// One in so many worlds is [large](Script::is_large). It takes longer than the others.
 const LARGE_RARITY: u32 = 8;
+/// One in so many worlds has managed certificates, unless the command line names the operations.
+const MANAGED_RARITY: u32 = 8;
+/// Such a world has up to so many kinds of operations that need them, and as many others.
+const MANAGED_OPERATIONS_MAX: usize = 2;
 
 #[derive(Debug)]
 pub struct Script {
     /// Number of hosts at the beginning.
     pub hosts: u8,
+    /// Whether the cluster has managed certificates.
+    pub is_managed: bool,
     /// Those that lose acknowledged writes come last, because only the shops' checks allow for that. Those that break
     /// replicas come just before them if the cluster heals soon, because it then moves replicas at unforeseen times.
     pub episodes: Vec<(Operation, Fault)>,
@@ -28,6 +34,27 @@ fn some_of<T>(stage: &Stage, mut all: Vec<T>, most: usize) -> Vec<T> {
     all
 }
 
+/// Draws whether the cluster has managed certificates.
+fn draw_is_managed(stage: &Stage, plan: &Plan) -> bool {
+    // A world without episodes compiles the modules of all operations.
+    let has_choice = plan.operations.is_empty() && !plan.no_deferrals && plan.episodes > 0;
+    plan.is_managed() || (has_choice && stage.one_in(MANAGED_RARITY))
+}
+
+/// Draws the kinds of operations.
+fn draw_operations(stage: &Stage, plan: &Plan, is_managed: bool) -> Vec<Operation> {
+    if !plan.operations.is_empty() {
+        return some_of(stage, plan.operations(), OPERATIONS_MAX);
+    }
+    let (only_managed, mut others): (Vec<Operation>, Vec<Operation>) =
+        plan.operations().into_iter().partition(|operation| operation.needs_managed());
+    if !is_managed {
+        return some_of(stage, others, OPERATIONS_MAX);
+    }
+    others.retain(|operation| operation.suits_managed());
+    [some_of(stage, only_managed, MANAGED_OPERATIONS_MAX), some_of(stage, others, MANAGED_OPERATIONS_MAX)].concat()
+}
+
 fn needs_quick_healing(episode: &(Operation, Fault)) -> bool {
     let (operation, fault) = episode;
     operation.awaits_healing() || *fault == Fault::Lost
@@ -35,7 +62,8 @@ fn needs_quick_healing(episode: &(Operation, Fault)) -> bool {
 
 impl Script {
     pub fn draw(stage: &Stage, plan: &Plan) -> Self {
-        let operations = some_of(stage, plan.operations(), OPERATIONS_MAX);
+        let is_managed = draw_is_managed(stage, plan);
+        let operations = draw_operations(stage, plan, is_managed);
         let faults = some_of(stage, plan.faults().to_vec(), FAULTS_MAX);
         let episode = |_| match (stage.pick(&operations), stage.pick(&faults)) {
             // It needs the clients that have finished by then.
@@ -56,14 +84,18 @@ impl Script {
         };
         let possible = [Load::Names, Load::Signals, Load::Tellers, Load::Shops].into_iter();
         let possible = possible.filter(|load| !(plan.no_calls && load.has_calls()));
-        let loads = possible.filter(|load| is_needed(*load) || stage.one_in(load.rarity())).collect();
+        // The checks of the other loads are not made for a cluster that is off for a minute.
+        let has_long_outage = episodes.iter().any(|(operation, _)| *operation == Operation::OutliveCertificates);
+        let loads =
+            possible.filter(|load| is_needed(*load) || (!has_long_outage && stage.one_in(load.rarity()))).collect();
         let needs_five = episodes.iter().any(|(operation, _)| {
             matches!(operation, Operation::RecoverMachine | Operation::Crowd | Operation::DeployBesideBroken)
+                || *operation == Operation::ExpelHost
                 || operation.awaits_healing()
         });
         let hosts = plan.hosts.unwrap_or(if needs_five || stage.one_in(3) { 5 } else { 3 });
         let is_large = plan.hosts.is_none() && stage.one_in(LARGE_RARITY);
-        Self { hosts: if is_large { stage.pick(&[7, 7, 9]) } else { hosts }, episodes, loads }
+        Self { hosts: if is_large { stage.pick(&[7, 7, 9]) } else { hosts }, is_managed, episodes, loads }
     }
 
     pub fn has(&self, load: Load) -> bool {
