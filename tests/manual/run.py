@@ -25,7 +25,8 @@ fragments and commands for real servers. A block that is marked as an excerpt ne
 
 Blocks within a comment run too, and find the stand-ins of this folder in $STAND_INS. Only the addresses differ from the
 page: it gets ports of its own, and the servers 10.0.0.1 to 10.0.0.4 are four groups of these ports on loopback.
-/mnt/backups is a temporary folder.
+/mnt/backups is a temporary folder, and each terminal has its own /var/lib/telegraft. In a command, `tgj_…` becomes the join
+token that was printed last.
 """
 
 import argparse
@@ -71,6 +72,7 @@ UNSTABLE = re.compile(
     """,
     re.VERBOSE,
 )
+JOIN_TOKEN = re.compile(r"tgj_[\w-]+")
 # What else may differ after the hint `varies`.
 VARYING = re.compile(r"\d+|\b(leader|follower)\b")
 
@@ -287,6 +289,7 @@ class Reader:
         self.logs = Path(held.enter_context(tempfile.TemporaryDirectory(dir=shared)))
         self.terminals: dict[str, Shell] = {}
         self.shells = 0
+        self.join_token = ""
         (self.logs / "home").mkdir()
         self.variables = {name: value for name, value in os.environ.items() if not name.startswith("TELEGRAFT_")} | {
             "PATH": f"{shared / 'bin'}:{os.environ['PATH']}",
@@ -314,7 +317,8 @@ class Reader:
     def start(self, script: str) -> Shell:
         script = re.sub(r"\btelegraft dev\b", f"telegraft dev --base-port {self.first_port}", script)
         self.shells += 1
-        shell = Shell(self.with_own_addresses(script), self.variables, self.logs / f"{self.shells}.log")
+        script = self.with_own_addresses(script).replace("tgj_…", self.join_token)
+        shell = Shell(script, self.variables, self.logs / f"{self.shells}.log")
         self.held.callback(shell.stop)
         return shell
 
@@ -330,6 +334,8 @@ class Reader:
             return f"the exit code is {shell.status()}, after:\n{printed}"
         if step.prints is not None and not matches(self.with_own_addresses(step.prints), printed):
             return f"the page shows:\n{step.prints}\nbut the command has printed:\n{printed}"
+        if join_token := JOIN_TOKEN.search(printed):
+            self.join_token = join_token[0]
         self.tell(step.code + printed)
         return None
 
@@ -379,7 +385,8 @@ class Reader:
     def take(self, step: Block) -> None:
         if step.language == "sh":
             if step.hint == "terminal":
-                self.terminals[step.name] = self.start(step.code)
+                data_folder = self.logs / f"{step.name}-data"
+                self.terminals[step.name] = self.start(step.code.replace("/var/lib/telegraft", str(data_folder)))
                 if step.prints is not None:
                     self.watch(self.terminals[step.name], step.prints)
             else:

@@ -109,12 +109,28 @@ join_host() {
   await telegraft status
 }
 
-# A cluster of three hosts without a module, as "Run a cluster" creates it.
+# A cluster of three hosts without a module, as "A cluster without managed certificates" creates it.
 start_cluster() {
   start_host 1
   telegraft cluster init
   join_host 2
   join_host 3
+}
+
+# A cluster of one host with managed certificates. Later commands use its first profile.
+start_managed_host() {
+  unset TELEGRAFT_HOST
+  start_host 1 --create admin
+  export TELEGRAFT_PROFILE=$PWD/admin
+  await telegraft token list
+}
+
+# Creates the project `polls` of the page "Projects", and enters its folder.
+enter_polls_project() {
+  mkdir polls
+  cd polls || return
+  telegraft module example poll
+  printf 'name = "polls"\n[machines.polls]\nmodule = "poll.wasm"\nsettings = { title = "Lunch" }\n' >telegraft.toml
 }
 
 # Kills the host with this number, and starts it again with an empty data folder.
