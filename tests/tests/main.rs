@@ -31,6 +31,7 @@ mod hosts;
 mod linearizable;
 mod machines;
 mod managed;
+mod managed_trials;
 mod manual;
 mod many;
 mod migration;

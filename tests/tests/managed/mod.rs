@@ -2,7 +2,7 @@
 //! join with tokens and sign their own certificates.
 
 mod creation;
-mod fleet;
+pub mod fleet;
 mod load;
 mod moves;
 mod proof;

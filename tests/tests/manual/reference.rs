@@ -16,7 +16,7 @@ const SETTINGS: &str = "# Host configuration
 
 A host takes the value of each key from a flag, a variable, its file or the default, in that order. `raft.election_min` is the key
 `election_min` in the file's table `[raft]`, the variable `TELEGRAFT_RAFT_ELECTION_MIN`, and the flag `--raft-election-min`.
-`telegraft config` prints the configuration in effect. See also [Run a cluster](../operating/cluster.md). Modules cannot read it: they
+`telegraft config` prints the configuration in effect. See also [Configure a host](../operating/configuration.md). Modules cannot read it: they
 have [settings](../operating/machine-settings.md).
 
 ## General

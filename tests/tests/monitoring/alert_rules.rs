@@ -81,12 +81,12 @@ pub const METRIC_ALERTS: &[MetricAlert] = &[
         "docs/operating/healing.md#stalled-and-slow-hosts",
         &["disk_stalled", "host_delayed", "peer_disk_stalled"],
     ),
-    alert("TelegraftClockOff", "docs/operating/cluster.md#clocks", &["clock_drifting"]).escalating_to(&["clock_off"]),
+    alert("TelegraftClockOff", "docs/operating/resources.md#clocks", &["clock_drifting"]).escalating_to(&["clock_off"]),
     alert("TelegraftCertificateExpiring", "docs/operating/tls.md", &["tls_renewal_due"])
         .escalating_to(&["tls_expiry_imminent", "tls_expired"]),
     alert(
         "TelegraftRenewalFailing",
-        "docs/operating/tls.md",
+        "docs/operating/public-certificates.md",
         &["domain_certificate_due", "certificate_orders_failing"],
     )
     .escalating_to(&["domain_certificate_missing", "domain_certificate_expiring", "domain_certificate_unreadable"]),

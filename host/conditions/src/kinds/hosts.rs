@@ -143,7 +143,7 @@ pub const CLOCK_DRIFTING: Kind = Kind {
     severity: Severity::Warning,
     summary: "A host's clock is more than 5 seconds from those of the other hosts.",
     action: "Synchronize the clock with NTP.",
-    runbook: "docs/operating/cluster.md",
+    runbook: "docs/operating/resources.md#clocks",
     alert_after: Duration::from_mins(2),
 };
 
@@ -153,7 +153,7 @@ pub const CLOCK_OFF: Kind = Kind {
     severity: Severity::Error,
     summary: "A host's clock is more than clock.max_offset from those of the other hosts.",
     action: "Synchronize the clock with NTP.",
-    runbook: "docs/operating/cluster.md",
+    runbook: "docs/operating/resources.md#clocks",
     alert_after: Duration::from_mins(2),
 };
 
@@ -163,7 +163,7 @@ pub const PORT_FULL: Kind = Kind {
     severity: Severity::Error,
     summary: "A port of a host refuses further connections.",
     action: "Have clients close idle connections, or allow the port more.",
-    runbook: "docs/operating/cluster.md",
+    runbook: "docs/operating/resources.md#open-files-and-connections",
     alert_after: Duration::from_mins(2),
 };
 

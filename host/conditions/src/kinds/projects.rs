@@ -142,7 +142,7 @@ pub const DOMAIN_CERTIFICATE_MISSING: Kind = Kind {
     severity: Severity::Error,
     summary: "The certificate of a domain is missing or has expired, so browsers refuse to connect.",
     action: "Remove the cause for which the order fails. `telegraft status` shows it, and the time of the next order.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::from_mins(10),
 };
 
@@ -152,7 +152,7 @@ pub const DOMAIN_CERTIFICATE_EXPIRING: Kind = Kind {
     severity: Severity::Error,
     summary: "The certificate of a domain expires soon, and has not been renewed.",
     action: "Remove the cause for which the order fails. `telegraft status` shows it, and the time of the next order.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::from_mins(10),
 };
 
@@ -162,7 +162,7 @@ pub const DOMAIN_CERTIFICATE_DUE: Kind = Kind {
     severity: Severity::Warning,
     summary: "The certificate of a domain is due for renewal.",
     action: "If `telegraft status` shows that an order has failed, remove the cause.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::from_hours(1),
 };
 
@@ -172,7 +172,7 @@ pub const DOMAIN_CERTIFICATE_UNREADABLE: Kind = Kind {
     severity: Severity::Error,
     summary: "A host cannot load the newest certificate of a domain.",
     action: "Give the host the same `secrets.key_file` as the others.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::from_mins(5),
 };
 
@@ -182,7 +182,7 @@ pub const CERTIFICATE_ORDERS_FAILING: Kind = Kind {
     severity: Severity::Warning,
     summary: "A host cannot order certificates. Another host makes the next attempt.",
     action: "Check that the host reaches `tls.acme.url`, trusts its certificate, and has the right time.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::from_hours(1),
 };
 
@@ -192,7 +192,7 @@ pub const DOMAIN_NOT_COVERED: Kind = Kind {
     severity: Severity::Error,
     summary: "A host has no certificate for a project's domain, so browsers refuse to connect.",
     action: "Add the domain to `tls.acme.domains`, or its certificate to `tls.public`, on all hosts.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::from_mins(10),
 };
 
@@ -202,6 +202,6 @@ pub const DOMAIN_NEEDS_PROXY: Kind = Kind {
     severity: Severity::Info,
     summary: "The hosts have no public certificates, so browsers reach a project's domain only through a proxy.",
     action: "If no proxy terminates TLS for the domain, add it to `tls.acme.domains` on all hosts.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/public-certificates.md",
     alert_after: Duration::ZERO,
 };

@@ -117,7 +117,7 @@ pub const MACHINE_TIME_AHEAD: Kind = Kind {
     severity: Severity::Error,
     summary: "A machine's time is ahead of a host's clock.",
     action: "Check the clocks of all hosts.",
-    runbook: "docs/operating/cluster.md",
+    runbook: "docs/operating/resources.md#clocks",
     alert_after: Duration::from_mins(2),
 };
 

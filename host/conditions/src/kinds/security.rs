@@ -133,7 +133,7 @@ pub const CREDENTIALS_NOT_STORED: Kind = Kind {
     severity: Severity::Warning,
     summary: "A host cannot store the cluster's current CAs, so their rotation does not end.",
     action: "Make the host's credentials folder writable, and give it the same keys of secrets as the others.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/tls.md#a-host-cannot-store-the-cas",
     alert_after: Duration::from_mins(5),
 };
 
@@ -143,7 +143,7 @@ pub const CA_ROTATION_WAITING: Kind = Kind {
     severity: Severity::Warning,
     summary: "The cluster still trusts an earlier peer CA, because a host may need it.",
     action: "Start that host, remove its own peer certificate from its configuration, or remove it from the cluster.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/tls.md#a-rotation-waits",
     alert_after: Duration::from_hours(1),
 };
 
@@ -153,7 +153,7 @@ pub const HOST_NOT_ENROLLED: Kind = Kind {
     severity: Severity::Warning,
     summary: "A host has no managed certificates, although its cluster has.",
     action: "Restart the host with `--join` and a token from `telegraft cluster invite`.",
-    runbook: "docs/operating/tls.md",
+    runbook: "docs/operating/tls.md#a-host-has-not-enrolled",
     alert_after: Duration::from_hours(1),
 };
 
@@ -183,7 +183,7 @@ pub const CONFIGURATION_DIFFERS: Kind = Kind {
     severity: Severity::Warning,
     summary: "Hosts differ in a configuration key, so the cluster's behavior depends on which host acts.",
     action: "Give all hosts the same value. If you are changing it one host at a time, continue.",
-    runbook: "docs/operating/cluster.md",
+    runbook: "docs/operating/configuration.md#keys-that-must-be-equal",
     alert_after: Duration::from_hours(1),
 };
 
@@ -193,7 +193,7 @@ pub const CONFIGURATION_CONFLICTS: Kind = Kind {
     severity: Severity::Error,
     summary: "Hosts differ in a configuration key, so requests fail or succeed by chance.",
     action: "Give all hosts the same value. If you are changing it one host at a time, continue.",
-    runbook: "docs/operating/cluster.md",
+    runbook: "docs/operating/configuration.md#keys-that-must-be-equal",
     alert_after: Duration::from_mins(30),
 };
 

@@ -27,7 +27,7 @@ pub fn describe_skew(machine: &MachineReader) -> Option<String> {
         format!(
             "the machine's time is {} ahead of this host's clock: a leader's clock was ahead, or this one is behind. Until \
              the leader's clock has reached it, all calls see the same time. Check the clocks of all hosts; see \
-             docs/operating/cluster.md",
+             docs/operating/resources.md",
             format_roughly(Duration::from_secs(ahead.as_secs()))
         )
     })

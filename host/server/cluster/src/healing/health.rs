@@ -38,7 +38,7 @@ pub fn troubles(host: &HostState, damage: &DamageTracker) -> Vec<HostTrouble> {
     troubles.extend(damaged_log::describe_table_damage(damage).map(|message| unfit(&LOG_DAMAGED, message)));
     for port in host.ports.all().into_iter().filter(|port| port.open_connections() >= port.max) {
         let message = format!(
-            "the {} port has {} connections and refuses more: {}; see docs/operating/cluster.md",
+            "the {} port has {} connections and refuses more: {}; see docs/operating/resources.md",
             port.name,
             port.max,
             port.advice()

@@ -1,4 +1,4 @@
-//! The certificates that a cluster orders by ACME (docs/operating/tls.md). One host at a time orders them, and
+//! The certificates that a cluster orders by ACME (docs/operating/public-certificates.md). One host at a time orders them, and
 //! every host presents them and answers the CA's challenges. All that they share is in one secret for each domain, so
 //! backups, restores and a new key of secrets need nothing of this crate.
 //!

@@ -231,7 +231,7 @@ pub fn clock_problem(host: &HostState, now_us: u64) -> Option<String> {
         let max = format_duration(host.settings.clock.max_offset);
         format!(
             "the clock of host {} is {offset} {direction} the median of the hosts' clocks, more than clock.max_offset ({max}): \
-             other hosts lead instead, if they can. Synchronize the hosts' clocks; see docs/operating/cluster.md",
+             other hosts lead instead, if they can. Synchronize the hosts' clocks; see docs/operating/resources.md",
             host.id()
         )
     })

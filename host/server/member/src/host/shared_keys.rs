@@ -1,4 +1,4 @@
-//! The one table of the configuration keys that must be equal on all hosts. docs/operating/cluster.md lists them for
+//! The one table of the configuration keys that must be equal on all hosts. docs/operating/configuration.md lists them for
 //! operators.
 //!
 //! The admin token is not compared, because a weak one could be guessed from its fingerprint. Nor is
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn the_manual_lists_each_key_under_its_severity() {
-        let page = include_str!("../../../../../docs/operating/cluster.md");
-        let (_, section) = page.split_once("### Keys that must be equal").unwrap();
+        let page = include_str!("../../../../../docs/operating/configuration.md");
+        let (_, section) = page.split_once("## Keys that must be equal").unwrap();
         let (errors, warnings) = section.split_once("is a warning:").unwrap();
         for SharedKey { path, kind, .. } in SHARED_KEYS {
             let table = if kind.severity.fails_status() { errors } else { warnings };

@@ -170,7 +170,7 @@ fn print(folders: &[HolderFolder], output: Output) -> Result<(), Failure> {
             let file = path(one.file);
             let expires = format_date(one.expires);
             let with_ca = one.expires_with_ca;
-            let note = if with_ca { ", when its CA expires (docs/operating/tls.md)" } else { "" };
+            let note = if with_ca { ", when its CA expires (docs/operating/own-certificates.md)" } else { "" };
             lines.push(format!("renewed {file} until {expires}{note}"));
             renewed.push(json!({ "name": name, "file": file, "expires": expires, "expires_with_ca": with_ca }));
         }
