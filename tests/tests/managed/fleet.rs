@@ -222,15 +222,24 @@ impl Fleet {
         .await
     }
 
-    /// Waits until a host knows `count` members that are connected and vote, and `status` finds no problem.
-    pub async fn until_healthy(&self, number: u64, count: u64) -> Result<()> {
-        until("a healthy cluster", LONG, async || {
+    /// Waits until a host knows `count` members that are connected and have their votes.
+    pub async fn until_connected(&self, number: u64, count: u64) -> Result<()> {
+        // Of four hosts, only three vote.
+        let expected_voters = if count == 4 { 3 } else { count };
+        until("connected members", LONG, async || {
             let members = self.members(number).await?;
-            let is_ready = |host: &Value| host["connected"] == true && host["votes"].as_u64() >= Some(2);
-            ensure!(members.len() as u64 == count && members.iter().all(is_ready), "{members:?}");
-            self.ask(number, "status").await.map(drop)
+            let voters = members.iter().filter(|host| host["votes"].as_u64() >= Some(2)).count();
+            ensure!(members.len() as u64 == count && voters as u64 >= expected_voters, "{members:?}");
+            ensure!(members.iter().all(|host| host["connected"] == true), "{members:?}");
+            Ok(())
         })
         .await
+    }
+
+    /// Like [`Self::until_connected`], and then waits until `status` finds no problem.
+    pub async fn until_healthy(&self, number: u64, count: u64) -> Result<()> {
+        self.until_connected(number, count).await?;
+        until("a healthy cluster", LONG, async || self.ask(number, "status").await.map(drop)).await
     }
 
     /// The generation of the `client` or the `peer` CA, as a host knows it.

@@ -15,11 +15,15 @@ use crate::tls::site::{Site, failed, text};
 /// The profile of the operator while the cluster moves. It has no token, like the cluster's clients so far.
 const PROFILE: &str = "moving.toml";
 
-/// Stops a host as an operator does, starts it with these flags, and waits until the cluster is healthy again.
+/// Stops a host as an operator does, starts it with these flags, and waits until the next host may stop.
+///
+/// `status` itself fails in the first round, because only some hosts have the key of secrets yet.
 async fn restart(fleet: &mut Fleet, number: u64, flags: &[&str]) -> Result<()> {
     fleet.cluster.host_mut(number)?.terminate(PATIENCE)?;
     fleet.start(number, flags)?;
-    fleet.until_healthy(number, 3).await
+    fleet.until_connected(number, 3).await?;
+    let question = format!("status --may-stop {}", number % 3 + 1);
+    until("permission to stop the next host", PATIENCE, async || fleet.ask(number, &question).await.map(drop)).await
 }
 
 /// The first round: one host creates the CAs, and the others enroll. All get `flags` too.
@@ -39,6 +43,7 @@ async fn ensure_moved(fleet: &mut Fleet) -> Result<()> {
     fleet.until_only_peer_ca(1, 1).await?;
     fleet.ask(2, "cluster rotate-ca").await?;
     restart(fleet, 3, &[]).await?;
+    fleet.until_healthy(3, 3).await?;
     let ids: Vec<Value> = fleet.members(3).await?.iter().map(|host| host["host_id"].clone()).collect();
     ensure!(ids == [1, 2, 3], "{ids:?}");
     ensure!(fleet.ask(3, "whoami").await?["principal"] == "admin");
