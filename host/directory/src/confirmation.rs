@@ -3,7 +3,8 @@
 //!
 //! A host's copy of the directory may be outdated, and still contain a token that was revoked. So reading
 //! [`AccessRecords`] and [`Rules`] requires a [`Confirmation`]. Without one, a host can only find out whether it needs
-//! one, notice changes, and list records for operators.
+//! one, notice changes, and list records for operators. The exception is what the operator of a cluster with managed
+//! certificates needs for a repair, because its hosts have no admin in their own configuration.
 
 use telegraft_proto::internal::{AccessKind, AccessRecord, Login, Rule, RuleKind};
 use telegraft_raft::Index;
@@ -74,6 +75,13 @@ impl State {
     ) -> bool {
         (confirmation.is_some() || built_in_permissions(grant.role).is_some())
             && self.access.gives_permission(grant, permission)
+    }
+
+    /// The token with this SHA-256, which may have been revoked since. Only for a diagnosis, and for the token of the
+    /// recovery file. `None` in a cluster without managed certificates.
+    #[must_use]
+    pub fn token_for_repair(&self, hash: &[u8]) -> Option<&AccessRecord> {
+        self.managed.as_ref().and_then(|_| self.access.token(hash))
     }
 
     /// Whether a login was ended.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use telegraft_ports::{Code, Rejection};
-use telegraft_proto::internal::{EnrolledName, HostRecord, HostState, SealedAuthority};
+use telegraft_proto::internal::{EnrolledName, HostRecord, HostState, RecoveryFileRecord, SealedAuthority};
 use telegraft_raft::NodeId;
 
 use crate::state::State;
@@ -25,6 +25,18 @@ impl State {
     #[must_use]
     pub fn peer_authority(&self) -> Option<&SealedAuthority> {
         self.managed.as_ref()?.peer.as_ref()
+    }
+
+    /// The active recovery file; `None` unless the cluster has managed certificates.
+    #[must_use]
+    pub fn recovery_file(&self) -> Option<&RecoveryFileRecord> {
+        self.managed.as_ref()?.recovery_file.as_ref()
+    }
+
+    /// Whether this is the SHA-256 of the secret in the active recovery file. Its token may still have been revoked.
+    #[must_use]
+    pub fn is_recovery_secret(&self, hash: &[u8]) -> bool {
+        self.recovery_file().is_some_and(|file| file.token_sha256 == *hash)
     }
 
     /// The ids of the hosts that have joined, and were not removed.

@@ -7,7 +7,7 @@ use prost::Message as _;
 use telegraft_ports::{Code, Outcome, Rejection};
 use telegraft_proto::internal::{
     AccessKind, AccessRecord, Ending, EnrollHost, EnrolledName, FoundAuthorities, HostRecord, ManagedCertificates,
-    ReplaceAuthority, change_certificates::Change,
+    RecoveryFileRecord, ReplaceAuthority, SetRecoveryFile, change_certificates::Change,
 };
 
 use crate::{
@@ -34,7 +34,7 @@ pub(crate) fn change(state: &mut State, change: Change) -> Outcome {
         Change::Invite(invitation) => next.access.put_invitation(invitation)?,
         Change::RemoveInvitations(expired_before_us) => remove_invitations(&mut next, expired_before_us)?,
         Change::Enroll(request) => reply = enroll(&mut next, request)?.encode_to_vec().into(),
-        Change::SetRecoveryToken(token) => set_recovery_token(&mut next, token)?,
+        Change::SetRecoveryFile(file) => set_recovery_file(&mut next, file)?,
     }
     *state = next;
     Ok(reply)
@@ -50,7 +50,7 @@ fn managed_mut(state: &mut State) -> Result<&mut ManagedCertificates, Rejection>
 
 /// Stores the first CAs together with the first tokens, so that no token of a recovery file is ever taken for revoked.
 fn found_authorities(state: &mut State, found: FoundAuthorities) -> Result<(), Rejection> {
-    let FoundAuthorities { client, peer, tokens, access_required } = found;
+    let FoundAuthorities { client, peer, tokens, access_required, recovery_key_ids } = found;
     if !state.supports(ClusterFeature::ManagedCertificates) {
         return refuse(Code::FailedPrecondition, "managed certificates need all hosts to run this version");
     }
@@ -60,7 +60,10 @@ fn found_authorities(state: &mut State, found: FoundAuthorities) -> Result<(), R
     if client.is_none() || peer.is_none() {
         return refuse(Code::InvalidArgument, "a cluster needs a client CA and a peer CA");
     }
-    state.managed = Some(Arc::new(ManagedCertificates { client, peer, ..ManagedCertificates::default() }));
+    let recovery_token = tokens.iter().find(|token| token.name == RECOVERY_TOKEN);
+    let recovery_file = recovery_token.map(|token| recovery_file_record(token, recovery_key_ids));
+    state.managed =
+        Some(Arc::new(ManagedCertificates { client, peer, recovery_file, ..ManagedCertificates::default() }));
     for mut token in tokens {
         // A cluster that moves may have a token with this name, whose holder must not be locked out.
         if state.access.get(AccessKind::Token, &token.name).is_some() {
@@ -139,8 +142,15 @@ fn enroll(state: &mut State, request: EnrollHost) -> Result<EnrolledName, Reject
     Ok(enrolled)
 }
 
-/// Creates the token of the recovery file, or replaces it without an overlap.
-fn set_recovery_token(state: &mut State, token: AccessRecord) -> Result<(), Rejection> {
+fn recovery_file_record(token: &AccessRecord, key_ids: Vec<String>) -> RecoveryFileRecord {
+    // Decoded bytes share their memory with the whole batch of entries, and would keep it alive.
+    RecoveryFileRecord { token_sha256: Bytes::copy_from_slice(&token.key), key_ids }
+}
+
+/// Records a recovery file, and creates its token or replaces that without an overlap.
+fn set_recovery_file(state: &mut State, file: SetRecoveryFile) -> Result<(), Rejection> {
+    let Some(token) = file.token else { return refuse(Code::InvalidArgument, "the token is missing") };
+    managed_mut(state)?.recovery_file = Some(recovery_file_record(&token, file.key_ids));
     if state.access.get(AccessKind::Token, RECOVERY_TOKEN).is_some_and(|known| known.key == token.key) {
         return Ok(());
     }
@@ -158,7 +168,7 @@ pub(crate) fn describe(before: &State, after: &State, change: &Change, reply: &B
             events.extend(describe_tokens(before, after));
             events
         }
-        Change::Invite(_) | Change::SetRecoveryToken(_) => describe_tokens(before, after),
+        Change::Invite(_) | Change::SetRecoveryFile(_) => describe_tokens(before, after),
         Change::Replace(replacement) => Vec::from_iter(describe_replacement(before, replacement)),
         Change::Enroll(_) => {
             let enrolled = EnrolledName::decode(reply.clone()).unwrap_or_default();

@@ -5,6 +5,7 @@ mod creation;
 pub mod fleet;
 mod load;
 mod moves;
+mod no_majority;
 mod proof;
 mod recovery;
 mod renewal;

@@ -84,3 +84,23 @@ async fn commands_that_work_only_on_files_read_no_profile() -> Result<()> {
     failed(&fleet.run("cluster recovery-file bad.toml --new --name a/b").await?, 2, &["letters"])?;
     fleet.cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_fails_while_the_recovery_file_lacks_a_key_that_is_used() -> Result<()> {
+    let fleet = Fleet::start_cluster(1, "").await?;
+    let key_file = fleet.cluster.host(1)?.data_dir().join("credentials/secrets.key");
+    let both_keys = format!("{}\n{}", "ab".repeat(32), fs::read_to_string(&key_file)?);
+    let new_key_file = key_file.with_extension("edited");
+    fs::write(&new_key_file, both_keys)?;
+    fs::rename(&new_key_file, &key_file)?;
+    fleet.until_done(1, "secret reencrypt").await?;
+    until("the condition", PATIENCE, async || {
+        failed(&fleet.run_as("admin", 1, "status").await?, 1, &["the recovery file lacks the key"])
+    })
+    .await?;
+
+    let written = fleet.run_as("admin", 1, "cluster recovery-file new.toml").await?;
+    ensure!(written.code == 0 && written.stdout.contains("hosts that start with `--recovery-file`"), "{written:?}");
+    fleet.until_healthy(1, 1).await?;
+    fleet.cluster.passed()
+}

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use telegraft_tests::polling::until;
 
 use super::fleet::{Fleet, LONG, QUICK_HEALING};
+use crate::tls::site::{failed, text};
 
 /// Waits until host 3 has joined again as host 4, and the cluster is healthy.
 async fn until_replaced(fleet: &Fleet) -> Result<()> {
@@ -70,5 +71,28 @@ async fn a_member_without_its_credentials_keeps_its_data_and_gets_them_again() -
         let is_same = after["host_id"] == number && after["certificate_name"] == before["certificate_name"];
         ensure!(is_same, "{before} became {after}");
     }
+    fleet.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_repair_of_a_host_and_its_vacancy_advise_an_invitation() -> Result<()> {
+    let mut fleet = Fleet::start_cluster(3, "").await?;
+    fleet.cluster.kill(3)?;
+    let config = fleet.cluster.host(3)?.config();
+    let line = format!("host repair --replace --yes --config {}", text(&config));
+    until("the repair", LONG, async || {
+        let ran = fleet.run_as("admin", 1, &line).await?;
+        ensure!(ran.code == 0 && ran.stdout.contains("a token from `telegraft cluster invite`"), "{ran:?}");
+        Ok(())
+    })
+    .await?;
+    until("the vacancy", LONG, async || {
+        failed(&fleet.run_as("admin", 1, "status").await?, 1, &["`telegraft cluster invite` prints its token"])
+    })
+    .await?;
+
+    let invitation = fleet.invite(1).await?;
+    fleet.start(3, &["--join", &invitation.token])?;
+    until_replaced(&fleet).await?;
     fleet.cluster.passed()
 }

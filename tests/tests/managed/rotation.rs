@@ -16,7 +16,6 @@ async fn a_rotation_names_a_host_that_is_off_and_ends_when_it_returns() -> Resul
     let mut fleet = Fleet::start_cluster(3, "").await?;
     fleet.cluster.kill(3)?;
     let interrupted = fleet.spawn(1, "cluster rotate-ca")?;
-    interrupted.until_printed("client CA: waiting for host 3").await?;
     interrupted.until_printed("peer CA: waiting for host 3").await?;
     drop(interrupted);
     until("status to name the host", PATIENCE, async || {
@@ -37,6 +36,27 @@ async fn a_rotation_names_a_host_that_is_off_and_ends_when_it_returns() -> Resul
     // Only new connections show that the hosts accept each other's new certificates.
     fleet.start(2, &[])?;
     fleet.until_healthy(2, 3).await?;
+    fleet.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_client_ca_is_rotated_again_and_again_while_a_host_is_off() -> Result<()> {
+    let mut fleet = Fleet::start_cluster(3, "").await?;
+    fleet.cluster.kill(3)?;
+    for generation in [2, 3] {
+        let ran = fleet.run_as("admin", 1, "cluster rotate-ca --clients").await?;
+        let note = format!("(generation {generation}); host 3 will get it");
+        ensure!(ran.code == 0 && ran.stdout.contains(&note), "{ran:?}");
+    }
+    fleet.start(3, &[])?;
+    fleet.until_healthy(3, 3).await?;
+    until("the returned host to use the new CA", PATIENCE, async || {
+        let listed = fleet.ask(3, "cluster hosts").await?;
+        let ca = &listed["authorities"]["client"];
+        ensure!(ca["generation"] == 3 && ca["pending_hosts"] == serde_json::json!([]), "{ca}");
+        Ok(())
+    })
+    .await?;
     fleet.cluster.passed()
 }
 
@@ -108,6 +128,12 @@ async fn an_old_profile_and_an_old_join_token_work_after_two_rotations() -> Resu
         Ok(())
     })
     .await?;
+    let profile: toml::Table = fs::read_to_string(fleet.file("admin/profile.toml"))?.parse()?;
+    let ca = fs::read_to_string(fleet.file("admin/ca.pem"))?;
+    ensure!(profile["ca"].as_str().map(str::trim) == Some(ca.trim()), "ca.pem differs from the profile's CA");
+    fs::create_dir(fleet.file("other"))?;
+    fs::write(fleet.file("other/ca.pem"), "of something else")?;
+    failed(&fleet.run_as("admin", 1, "cluster profile other").await?, 2, &["name another folder"])?;
     let caller = fleet.run("whoami --profile admin --json --timeout 30s").await?.json()?;
     ensure!(caller["principal"] == "admin", "{caller}");
     failed(&fleet.run_as("admin", 1, "cluster profile admin/recovery.toml").await?, 2, &["another file"])?;

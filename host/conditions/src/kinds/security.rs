@@ -19,6 +19,7 @@ pub const KINDS: &[&Kind] = &[
     &CREDENTIALS_NOT_STORED,
     &CA_ROTATION_WAITING,
     &HOST_NOT_ENROLLED,
+    &RECOVERY_FILE_OUTDATED,
     &PLAINTEXT_ACCEPTED,
     &HOST_EXPOSED,
     &CONFIGURATION_DIFFERS,
@@ -155,6 +156,16 @@ pub const HOST_NOT_ENROLLED: Kind = Kind {
     action: "Restart the host with `--join` and a token from `telegraft cluster invite`.",
     runbook: "docs/operating/tls.md#a-host-has-not-enrolled",
     alert_after: Duration::from_hours(1),
+};
+
+/// A secret or a CA is encrypted with a key that is not in the active recovery file.
+pub const RECOVERY_FILE_OUTDATED: Kind = Kind {
+    name: "recovery_file_outdated",
+    severity: Severity::Error,
+    summary: "The recovery file lacks a key of secrets, so it cannot restore the secrets and the CA in new backups.",
+    action: "Write a new file with `telegraft cluster recovery-file`, and keep it apart from the hosts and the backups.",
+    runbook: "docs/operating/backup.md#the-recovery-file",
+    alert_after: Duration::from_mins(15),
 };
 
 /// A port with TLS is still in the transition to it.

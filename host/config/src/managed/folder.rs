@@ -47,6 +47,9 @@ pub struct Founding {
     /// Whether the cluster has run without managed certificates, and so keeps its `access.required`.
     #[serde(default)]
     pub is_move: bool,
+    /// The ids of the keys of secrets in the recovery file.
+    #[serde(default)]
+    pub recovery_key_ids: Vec<String>,
 }
 
 /// An admin token that the directory does not have yet.

@@ -331,7 +331,11 @@ fn a_credentials_folder_is_private_and_counts_only_when_it_is_complete() {
     assert_eq!(folder.read().unwrap(), None);
 
     let recovery = RecoveryFile::create("shop", SystemTime::now()).unwrap();
-    let founding = Some(Founding { tokens: vec![FoundingToken::new("recovery", &recovery.token)], is_move: true });
+    let founding = Some(Founding {
+        tokens: vec![FoundingToken::new("recovery", &recovery.token)],
+        is_move: true,
+        recovery_key_ids: vec!["0a1b2c3d".to_owned()],
+    });
     let first = HostCredentials { founding, ..create_credentials(SystemTime::now()) };
     folder.write(&first, &recovery.secret_keys).unwrap();
     assert_eq!(folder.read().unwrap().as_ref(), Some(&first));

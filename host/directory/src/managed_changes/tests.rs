@@ -51,6 +51,7 @@ fn founding() -> FoundAuthorities {
         peer: Some(authority(true, 1, false)),
         tokens: vec![token("admin", "admin", 1), token(RECOVERY_TOKEN, "admin", 2)],
         access_required: None,
+        recovery_key_ids: vec!["first".to_owned()],
     }
 }
 
@@ -209,11 +210,21 @@ fn only_a_new_recovery_file_replaces_its_token() {
     let restore = RestoreRecords { access, replace: true, ..RestoreRecords::default() };
     state.try_command(Body::RestoreRecords(restore)).unwrap();
     assert!(state.access.token(&[2; 32]).is_some() && state.access.token(&[5; 32]).is_none());
+    assert_eq!(state.recovery_file().unwrap().key_ids, ["first"]);
+    assert!(state.is_recovery_secret(&[2; 32]) && !state.is_recovery_secret(&[1; 32]));
 
-    run(&mut state, Change::SetRecoveryToken(token("", "admin", 6))).unwrap();
-    run(&mut state, Change::SetRecoveryToken(token("", "admin", 6))).unwrap();
+    let new_file = |key| {
+        Change::SetRecoveryFile(SetRecoveryFile {
+            token: Some(token("", "admin", key)),
+            key_ids: vec!["second".to_owned()],
+        })
+    };
+    run(&mut state, new_file(6)).unwrap();
+    run(&mut state, new_file(6)).unwrap();
+    assert_eq!(state.recovery_file().unwrap().key_ids, ["second"]);
+    assert!(state.is_recovery_secret(&[6; 32]) && !state.is_recovery_secret(&[2; 32]));
     assert_eq!(state.access.token(&[6; 32]).unwrap().name, RECOVERY_TOKEN);
     assert!(state.access.token(&[2; 32]).is_none());
     assert_eq!(state.audit.after(0).filter(|record| record.action == "token.rotate").count(), 1);
-    assert!(run(&mut state, Change::SetRecoveryToken(token("", "admin", 1))).is_err(), "the secret of `admin`");
+    assert!(run(&mut state, new_file(1)).is_err(), "the secret of `admin`");
 }

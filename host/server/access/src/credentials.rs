@@ -15,7 +15,7 @@ use telegraft_config::{
     settings::TEST_USER_PREFIX,
 };
 use telegraft_directory::{ADMIN_ROLE, State, is_invitation};
-use telegraft_proto::internal::{AccessKind, Actor, Identity};
+use telegraft_proto::internal::{AccessKind, AccessRecord, Actor, Identity};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_controllers::Controllers;
 use telegraft_server_member::host::{
@@ -39,6 +39,8 @@ use crate::{
 pub const CERTIFICATE_PROOF: &str = "certificate";
 /// The proof of an identity that comes from a token in the directory.
 pub const TOKEN_PROOF: &str = "token";
+/// The proof of an identity that comes from the token of the active recovery file, which needs no confirmation.
+const RECOVERY_PROOF: &str = "recovery-file";
 /// The proof of the identity of a user who has signed in to a project.
 pub const LOGIN_PROOF: &str = "login";
 /// Minimum length of the admin token, in bytes. Nothing but its length keeps it from being guessed.
@@ -107,6 +109,15 @@ pub enum DirectoryRecords {
     Unconfirmed,
     /// The caller's credentials do not [depend on the records](Authenticator::may_need_records).
     Unneeded,
+}
+
+/// What a caller wants to do, as far as that decides whether its token needs a confirmation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It reads the state of hosts and replicas, and no data or log.
+    Diagnosis,
+    /// Anything else.
+    Other,
 }
 
 /// Finds out who callers are.
@@ -214,8 +225,11 @@ impl Authenticator {
         if let Some(token) = credentials.token()
             && let Some(identity) = self.identify_token(token, records)?
         {
-            let has_expired = identity.expires_us != 0 && identity.expires_us <= now_us();
-            return if has_expired { Err(refuse("the token has expired: get a new one")) } else { Ok(Some(identity)) };
+            return if has_expired(&identity) {
+                Err(refuse("the token has expired: get a new one"))
+            } else {
+                Ok(Some(identity))
+            };
         }
         // An open host ignores credentials that are meant for others, such as a proxy.
         if credentials.authorization.is_some() && self.is_required() {
@@ -265,19 +279,44 @@ impl Authenticator {
             let unknown = || refuse("the token was revoked or rotated, or belongs to another cluster");
             let DirectoryRecords::Confirmed(directory) = records else { return Err(unconfirmed()) };
             let record = directory.access.token(&hash).ok_or_else(unknown)?;
-            if is_invitation(record) {
-                return Err(refuse("this is the secret of an invitation, with which hosts can only join"));
-            }
-            // After a rotation, the record is also found by the hash of its former secret, for a grace period.
-            let is_former = record.key != hash[..];
-            if is_former && record.old_expires_us <= now_us() {
-                return Err(refuse("the token was rotated, and its former secret has expired: use the new one"));
-            }
-            let expires_us = if is_former { record.old_expires_us } else { record.expires_us };
-            return Ok(Some(new_identity(&record.name, TOKEN_PROOF, record.grants.clone(), expires_us)));
+            return stored_token_identity(record, &hash, directory).map(Some);
         }
         self.may_be_jwt(token).then(|| self.issuers.identify(token, hash)).transpose()
     }
+}
+
+/// Who has the secret with this `hash`, by which the `directory` has found the `record`. It may have expired.
+fn stored_token_identity(record: &AccessRecord, hash: &[u8], directory: &State) -> Result<Arc<Identity>, Refusal> {
+    let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
+    if is_invitation(record) {
+        return Err(refuse("this is the secret of an invitation, with which hosts can only join"));
+    }
+    // After a rotation, the record is also found by the hash of its former secret, for a grace period.
+    let is_former = record.key != *hash;
+    if is_former && record.old_expires_us <= now_us() {
+        return Err(refuse("the token was rotated, and its former secret has expired: use the new one"));
+    }
+    let expires_us = if is_former { record.old_expires_us } else { record.expires_us };
+    let proof = if directory.is_recovery_secret(hash) { RECOVERY_PROOF } else { TOKEN_PROOF };
+    Ok(new_identity(&record.name, proof, record.grants.clone(), expires_us))
+}
+
+/// Identifies a caller by this host's `copy` of the directory, however old that is. `None` unless the cluster has
+/// managed certificates, and the caller has a valid token that needs no confirmation for this `purpose`.
+pub(crate) fn identify_for_repair(credentials: &Credentials, copy: &State, purpose: Purpose) -> Option<Arc<Identity>> {
+    if copy.managed.is_none() || !credentials.has_cluster_token() {
+        return None;
+    }
+    let hash = hash_token(credentials.token()?);
+    if purpose != Purpose::Diagnosis && !copy.is_recovery_secret(&hash) {
+        return None;
+    }
+    let identity = stored_token_identity(copy.token_for_repair(&hash)?, &hash, copy).ok()?;
+    (!has_expired(&identity)).then_some(identity)
+}
+
+fn has_expired(identity: &Identity) -> bool {
+    identity.expires_us != 0 && identity.expires_us <= now_us()
 }
 
 fn new_identity(principal: &str, proof: &str, grants: Vec<String>, expires_us: u64) -> Arc<Identity> {

@@ -1,6 +1,9 @@
 //! Checks callers against this host's copy of the directory, and enforces two rules. A decision that depends on the
 //! directory needs a recent confirmation that the copy is current (`host::confirmations`), so that an isolated host
 //! does not accept a revoked token. And no stream outlasts its caller's credentials.
+//!
+//! With managed certificates, a diagnosis and the token of the recovery file need no confirmation, so that an operator
+//! can repair a cluster that has no majority.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -19,7 +22,7 @@ use tokio::{
 };
 
 use crate::{
-    credentials::{Authenticator, Credentials, DirectoryRecords, now_us},
+    credentials::{Authenticator, Credentials, DirectoryRecords, Purpose, identify_for_repair, now_us},
     logins::{self, Logins},
     who::{Scope, Who},
 };
@@ -263,6 +266,22 @@ impl Guard {
 
     /// Finds out who a caller is, by a directory that is recent enough if that matters.
     pub async fn authenticate(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
+        self.authenticate_for(Purpose::Other, credentials, address).await
+    }
+
+    /// Like [`Self::authenticate`], for a call whose purpose is known.
+    pub async fn authenticate_for(
+        &self,
+        purpose: Purpose,
+        credentials: &Credentials,
+        address: Option<SocketAddr>,
+    ) -> Result<Who, Refusal> {
+        // These callers would pass after a failed confirmation too, so waiting for one would only delay each call.
+        let identity = identify_for_repair(credentials, &self.directory.borrow(), purpose);
+        if identity.is_some() {
+            let mut who = Who::Client { identity, address, confirmation: None };
+            return self.confirm_roles(&mut who).await.map(|()| who);
+        }
         let login_token = credentials.token().filter(|token| token.starts_with(logins::PREFIX));
         if let Some((token, logins)) = login_token.zip(self.logins()) {
             let (identity, confirmation) = Box::pin(logins.verify(&logins.decrypt_token(token)?)).await?;

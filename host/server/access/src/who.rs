@@ -179,8 +179,8 @@ impl Who {
         grants.any(|grant| scope.is_within(grant) && directory.gives_permission(grant, permission, *confirmation))
     }
 
-    /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name
-    /// do not depend on it, so that they can repair a cluster without a majority.
+    /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name,
+    /// and the recovery file's token, do not count, so that they can repair a cluster without a majority.
     pub fn has_stored_credentials(&self, settings: &AccessSettings) -> bool {
         self.identity().is_some_and(|identity| match proof(identity) {
             TOKEN_PROOF | LOGIN_PROOF => true,

@@ -13,7 +13,7 @@ use telegraft_directory::Permission::{
 };
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{
-    credentials::Credentials,
+    credentials::{Credentials, Purpose},
     guard::{AuthenticatedCaller, Guard},
     who::{Scope, Who},
 };
@@ -122,6 +122,23 @@ fn requirement_of_path(path: &str) -> Requirement {
     }
 }
 
+/// The methods that show the state of hosts and replicas, and neither data nor logs.
+const DIAGNOSIS_METHODS: [&str; 8] = [
+    "Access/WhoAmI",
+    "Authorities/Get",
+    "Cluster/Hosts",
+    "Cluster/Status",
+    "Machines/List",
+    "Monitor/Activity",
+    "Monitor/Replicas",
+    "Monitor/Samples",
+];
+
+fn purpose_of_path(path: &str) -> Purpose {
+    let is_diagnosis = path.strip_prefix("/telegraft.v1.").is_some_and(|method| DIAGNOSIS_METHODS.contains(&method));
+    if is_diagnosis { Purpose::Diagnosis } else { Purpose::Other }
+}
+
 /// Checks a call, and adds its caller, a [`Who`], to its extensions.
 ///
 /// For a call that may become a subscription, this returns the credentials that this host has verified, so that the
@@ -148,7 +165,8 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Authen
         if !guard.is_required() && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
-        let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
+        let purpose = purpose_of_path(request.uri().path());
+        let who = guard.authenticate_for(purpose, &credentials, remote.map(Remote::address)).await?;
         if requirement == Requirement::Stream {
             request.extensions_mut().insert(guard.stream_credentials(credentials));
         } else if matches!(requirement, Requirement::OfModule | Requirement::Watch) {
@@ -198,6 +216,15 @@ mod tests {
     use prost_reflect::DescriptorPool;
 
     use super::*;
+
+    #[test]
+    fn a_diagnosis_needs_no_more_than_the_permission_to_inspect() {
+        let allowed = [Requirement::Valid, Requirement::OfMachine(Inspect), Requirement::OfCluster(Inspect)];
+        for method in DIAGNOSIS_METHODS {
+            assert!(allowed.contains(&requirement_of_own_method(method).unwrap()), "{method}");
+        }
+        assert_eq!(purpose_of_path("/telegraft.v1.Monitor/Logs"), Purpose::Other);
+    }
 
     #[test]
     fn every_method_has_a_need() {

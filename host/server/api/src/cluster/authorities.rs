@@ -46,7 +46,7 @@ impl Authorities for Service {
         request: Request<RecoveryFileActivation>,
     ) -> Result<Response<ActivatedRecoveryFile>, Status> {
         let (requester, request) = self.split_request(request);
-        self.authority_requests(&requester).activate_recovery_file(&request.token_sha256).await?;
+        self.authority_requests(&requester).activate_recovery_file(request).await?;
         Ok(Response::new(ActivatedRecoveryFile {}))
     }
 }

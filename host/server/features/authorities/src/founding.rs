@@ -48,6 +48,7 @@ impl Controller for Founder {
             peer: Some(self.store.seal(&credentials.peer_authority).await?),
             tokens: founding.tokens.iter().map(|token| admin_token(&token.name, &token.sha256.0)).collect(),
             access_required: founding.is_move.then(|| host.live_settings().access.required),
+            recovery_key_ids: founding.recovery_key_ids.clone(),
         };
         let writes = &self.directory.replica.writes;
         let deadline = writes.deadline(None);

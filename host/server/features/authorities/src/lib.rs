@@ -64,7 +64,10 @@ impl Feature for AuthoritiesFeature {
     fn report(&self, machines: &Machines, subject: ReportScope<'_>, problems: &mut Problems) {
         match subject {
             ReportScope::Host => problems.conditions.extend(reports::host_condition(&machines.host, &self.0)),
-            ReportScope::Cluster => problems.conditions.extend(reports::rotation_conditions(&machines.host)),
+            ReportScope::Cluster => {
+                problems.conditions.extend(reports::rotation_conditions(&machines.host));
+                problems.conditions.extend(reports::recovery_file_condition(&machines.host, &self.0));
+            }
             ReportScope::Machine(_) => {}
         }
     }

@@ -2,9 +2,9 @@
 
 use telegraft_conditions::{
     Condition, Subject,
-    kinds::security::{CA_ROTATION_WAITING, HOST_NOT_ENROLLED, SECRET_KEY_MISSING},
+    kinds::security::{CA_ROTATION_WAITING, HOST_NOT_ENROLLED, RECOVERY_FILE_OUTDATED, SECRET_KEY_MISSING},
 };
-use telegraft_proto::internal::SealedAuthority;
+use telegraft_proto::internal::{RuleKind, SealedAuthority};
 use telegraft_server_base::telemetry::page::{Page, labels};
 use telegraft_server_member::host::state::HostState;
 
@@ -29,6 +29,24 @@ pub(crate) fn host_condition(host: &HostState, store: &AuthorityStore) -> Option
          longer wanted, run `telegraft secret reencrypt`"
     );
     Some(Condition::new(&SECRET_KEY_MISSING, Subject::Host, message))
+}
+
+/// Whether a CA or a secret is encrypted with a key that the active recovery file lacks.
+pub(crate) fn recovery_file_condition(host: &HostState, store: &AuthorityStore) -> Option<Condition> {
+    let state = host.directory.current();
+    let file = state.recovery_file().filter(|file| !file.key_ids.is_empty())?;
+    let authorities = [state.client_authority()?, state.peer_authority()?];
+    let secrets = state.rules_for_operators(RuleKind::Secret, None);
+    let of_authorities = authorities.into_iter().map(|authority| &authority.key_id);
+    let mut used_key_ids = of_authorities.chain(secrets.into_iter().map(|secret| &secret.key_id));
+    // A new file would not have a key that this host lacks either. That has a condition of its own.
+    let keys = store.keys.current();
+    let key_id = used_key_ids.find(|id| !file.key_ids.contains(*id) && keys.has_key(id))?;
+    let message = format!(
+        "the recovery file lacks the key of secrets {key_id}, so it cannot restore what is encrypted with that key: write a \
+         new one with `telegraft cluster recovery-file FILE`"
+    );
+    Some(Condition::new(&RECOVERY_FILE_OUTDATED, Subject::Cluster, message))
 }
 
 /// One condition for each host that keeps the cluster from retiring its earlier peer CAs.

@@ -6,10 +6,10 @@ use telegraft_config::managed::{AuthorityRole, CaPin, JoinToken, ManagedAuthorit
 use telegraft_directory::{INVITATION_GRANT, RECOVERY_TOKEN, State, records::CLIENT_AUTHORITY};
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::{
-    internal::{AccessKind, AccessRecord, SealedAuthority, change_certificates::Change},
+    internal::{AccessKind, AccessRecord, SealedAuthority, SetRecoveryFile, change_certificates::Change},
     v1::{
-        AuthorityInfo, AuthorityKind, AuthorityList, CreatedRecoveryFile, Invitation, ProfileParts, RestoredRecord,
-        RotateAuthority, restored_record::Result as RestoreResult,
+        AuthorityInfo, AuthorityKind, AuthorityList, CreatedRecoveryFile, Invitation, ProfileParts,
+        RecoveryFileActivation, RestoredRecord, RotateAuthority, restored_record::Result as RestoreResult,
     },
 };
 use telegraft_server_access::credentials::now_us;
@@ -20,13 +20,15 @@ use telegraft_server_member::host::state::HostState;
 use crate::{
     founding::admin_token,
     progress::{announced_generation, pending_hosts},
-    store::{AuthorityStore, ROLES, body, descends_from, run_blocking, sealed_authority, unseal},
+    store::{AuthorityStore, ROLES, body, descends_from, key_ids, run_blocking, sealed_authority, unseal},
 };
 
 /// Default lifetime of an invitation, in seconds.
 const INVITATION_LIFETIME_S: u64 = 3_600;
 /// How often a rotation is tried. An attempt is repeated only if another change has come first.
 const ATTEMPTS_MAX: u32 = 8;
+/// Maximum size of the ids of a recovery file's keys, in bytes. The directory stores them.
+const KEY_IDS_BYTES_MAX: usize = 16 << 10;
 
 fn pin_of(authority: &SealedAuthority) -> Result<CaPin, Refusal> {
     Digest::try_from(&*authority.pin).map(CaPin).map_err(|_| Refusal::defect("the pin of a stored CA is damaged"))
@@ -165,17 +167,24 @@ impl AuthorityRequests<'_> {
             client_authority,
         };
         let content = file.to_toml().map_err(|error| Refusal::defect("the file cannot be encoded").caused_by(error))?;
-        let created = CreatedRecoveryFile { content, token_sha256: file.token.sha256().0.to_vec().into() };
+        let key_ids =
+            key_ids(&file.secret_keys).map_err(|error| Refusal::defect("a key has no id").caused_by(error))?;
+        let created = CreatedRecoveryFile { content, token_sha256: file.token.sha256().0.to_vec().into(), key_ids };
         self.requester.always_audited("recovery-file.create", &file.cluster, "", std::future::ready(Ok(created))).await
     }
 
-    /// Gives the token of the recovery file the secret with this hash.
-    pub async fn activate_recovery_file(&self, token_sha256: &[u8]) -> Result<(), Refusal> {
-        if Digest::try_from(token_sha256).is_err() {
+    /// Makes a recovery file the active one, which ends the token of the previous one.
+    pub async fn activate_recovery_file(&self, activation: RecoveryFileActivation) -> Result<(), Refusal> {
+        let RecoveryFileActivation { token_sha256, key_ids } = activation;
+        if Digest::try_from(&*token_sha256).is_err() {
             return Err(Refusal::bad_call("`token_sha256` must have 32 bytes"));
         }
+        if key_ids.iter().map(|id| id.len() + 1).sum::<usize>() > KEY_IDS_BYTES_MAX {
+            return Err(Refusal::bad_call("`key_ids` is too long: remove the keys of secrets that nothing needs"));
+        }
         sealed_authority(&*self.current_state().await?, AuthorityRole::Client)?;
-        self.submit(Change::SetRecoveryToken(admin_token(RECOVERY_TOKEN, token_sha256))).await
+        let token = Some(admin_token(RECOVERY_TOKEN, &token_sha256));
+        self.submit(Change::SetRecoveryFile(SetRecoveryFile { token, key_ids })).await
     }
 
     /// Encrypts the CAs with the first key of secrets. Does nothing in a cluster without managed certificates.

@@ -82,6 +82,11 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     result.map_err(|error| Refusal::new(Cause::PreconditionFailed, format!("{failure}: {}", chain(&*error))))
 }
 
+/// The ids by which encrypted records name these keys.
+pub(crate) fn key_ids(keys: &SecretKeys) -> anyhow::Result<Vec<String>> {
+    Ok(Keys::parse(&keys.to_key_file())?.ids().map(str::to_owned).collect())
+}
+
 /// Wraps a change in a command of the directory.
 pub(crate) fn body(change: Change) -> Body {
     Body::ChangeCertificates(ChangeCertificates { change: Some(change) })

@@ -55,7 +55,8 @@ impl Deref for ConfirmedDirectory {
 /// The refusal of a call that needs a [`ConfirmedDirectory`].
 pub fn unconfirmed() -> Refusal {
     let message = "this host runs, but no majority confirms that its tokens, grants, roles and routes are current \
-                   (access.revocation_time): ask another host, or call as an admin of its configuration, such as with the \
+                   (access.revocation_time): ask another host, or call with the cluster's recovery file if it has one \
+                   (`--profile recovery.toml --host ADDR`), or as an admin of the host's configuration, such as with the \
                    token in access.admin_token_file";
     Refusal::new(Cause::NotCaughtUp, message)
 }

@@ -13,7 +13,7 @@ use super::{
     admin_folder::AdminFolder,
     mistake::{as_mistake, mistake},
 };
-use crate::credentials::OwnCredentials;
+use crate::{credentials::OwnCredentials, store::key_ids};
 
 /// The name of the token in the first profile.
 const ADMIN_TOKEN: &str = "admin";
@@ -57,7 +57,7 @@ impl Foundation {
             credentials.peer_authority = credentials.peer_authority.with_foreign_cas(&Pem::read(path)?)?;
         }
         let tokens = vec![FoundingToken::new(RECOVERY_TOKEN, &file.token)];
-        credentials.founding = Some(Founding { tokens, is_move: false });
+        credentials.founding = Some(Founding { tokens, is_move: false, recovery_key_ids: key_ids(&file.secret_keys)? });
         let cluster = if settings.origins.contains_key("cluster") { String::new() } else { file.cluster.clone() };
         Ok(Self { credentials, keys: file.secret_keys.clone(), cluster })
     }

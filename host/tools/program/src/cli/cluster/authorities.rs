@@ -63,7 +63,7 @@ pub async fn fetch(connection: &Connection) -> Result<AuthorityList, Status> {
     Ok(client(connection).get(connection.request(GetAuthorities {})).await?.into_inner())
 }
 
-/// Replaces the chosen CAs, and waits until all hosts use the new ones.
+/// Replaces the chosen CAs, and waits until the hosts use the new ones.
 pub async fn rotate(connection: &Connection, args: &RotateArgs, output: Output) -> Result<(), Failure> {
     let unread = |status: Status| explain_older_host(Failure::from_read_status("reading the CAs", &status));
     // After a failure of this call, it is certain that nothing has changed.
@@ -72,6 +72,10 @@ pub async fn rotate(connection: &Connection, args: &RotateArgs, output: Output) 
     let last_list = Cell::new(AuthorityList::default());
     let step = async |_: bool| {
         let list = fetch(connection).await?;
+        let has_begun = rotations.iter().any(|rotation| rotation.replaced_generation.get().is_some());
+        if !has_begun && let Some(obstacle) = describe_obstacle(&list, args.kinds()) {
+            return Ok(Some(obstacle));
+        }
         let mut remaining_work = Vec::new();
         for rotation in &rotations {
             remaining_work.extend(rotation.advance(connection, &list).await?);
@@ -83,10 +87,21 @@ pub async fn rotate(connection: &Connection, args: &RotateArgs, output: Output) 
     print_rotation(&last_list.take(), args.kinds(), output)
 }
 
-/// The rotation of one CA by this command.
+/// Why a command that rotates these CAs cannot begin; `None` if it can.
 ///
-/// It begins only when the previous rotation is complete. So a command that is repeated while a host is down adds no
-/// further CAs, and success always means a CA that is newer than the command, as a leak demands.
+/// The peer CA is rotated only when its previous rotation is complete. The client CA of the same command waits with it,
+/// so a command that is interrupted and repeated while a host is down adds no further CAs.
+fn describe_obstacle(list: &AuthorityList, kinds: &[AuthorityKind]) -> Option<String> {
+    let peer_authority = authority_of(list, AuthorityKind::Peer);
+    if !kinds.contains(&AuthorityKind::Peer) || !peer_authority.trusts_earlier_cas {
+        return None;
+    }
+    let awaited = describe_wait(&peer_authority)?;
+    let advice = if kinds.contains(&AuthorityKind::Client) { "; `--clients` rotates the client CA now" } else { "" };
+    Some(format!("peer CA: before the next rotation, waiting for {awaited}{advice}"))
+}
+
+/// The rotation of one CA by this command. Success always means a CA that is newer than the command, as a leak demands.
 struct Rotation {
     kind: AuthorityKind,
     /// The generation that this command replaces. `None` until the rotation has begun.
@@ -101,18 +116,16 @@ impl Rotation {
     /// Makes the next step, and describes what is left; `None` if nothing is.
     async fn advance(&self, connection: &Connection, list: &AuthorityList) -> Result<Option<String>, Status> {
         let name = kind_name(self.kind);
-        let authority = authority_of(list, self.kind);
-        let awaited = describe_wait(&authority);
-        if self.replaced_generation.get().is_none()
-            && may_be_in_rotation(&authority, self.kind)
-            && let Some(awaited) = &awaited
-        {
-            return Ok(Some(format!("{name} CA: before the next rotation, waiting for {awaited}")));
-        }
+        let mut authority = authority_of(list, self.kind);
         let generation = self.replaced_generation.get().unwrap_or(authority.generation);
         self.replaced_generation.set(Some(generation));
         if authority.generation > generation {
-            return Ok(awaited.map(|awaited| format!("{name} CA: waiting for {awaited}")));
+            // A host that is down needs no earlier client CA to return, so nothing is left to do for it.
+            if self.kind == AuthorityKind::Client && !authority.pending_hosts.is_empty() {
+                let hosts = connection.status(false).await?.hosts;
+                authority.pending_hosts.retain(|id| !hosts.iter().any(|host| host.host_id == *id && !host.connected));
+            }
+            return Ok(describe_wait(&authority).map(|awaited| format!("{name} CA: waiting for {awaited}")));
         }
         // The request names the generation, so a repetition changes nothing.
         let request = RotateAuthority { kind: self.kind.into(), generation };
@@ -153,14 +166,20 @@ fn print_rotation(list: &AuthorityList, rotated: &[AuthorityKind], output: Outpu
         return output.json(&json!({ "rotated": names, "authorities": to_json(list) }));
     }
     for kind in rotated.iter().copied() {
-        let generation = authority_of(list, kind).generation;
-        output.line(&format!("all hosts use the new {} CA (generation {generation})", kind_name(kind)));
+        let authority = authority_of(list, kind);
+        let new_ca = format!("the new {} CA (generation {})", kind_name(kind), authority.generation);
+        if authority.pending_hosts.is_empty() {
+            output.line(&format!("all hosts use {new_ca}"));
+        } else {
+            let absent_hosts = name_hosts(&authority.pending_hosts);
+            output.line(&format!("the hosts that are up use {new_ca}; {absent_hosts} will get it on returning"));
+        }
     }
     if rotated.contains(&AuthorityKind::Client) {
         output.line(&format!(
             "Profiles, applications and join tokens with an earlier CA keep working for {CROSS_CERTIFICATES_MAX} \
              rotations, but trust that CA until they get the new one:\n  \
-             telegraft cluster profile FILE          updates a profile; applications need its `ca`\n  \
+             telegraft cluster profile FILE          updates a profile; with a folder, also its ca.pem\n  \
              telegraft cluster recovery-file FILE    writes a recovery file with the new CA"
         ));
     } else {

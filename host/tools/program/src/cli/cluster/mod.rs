@@ -108,12 +108,13 @@ Examples:
 The file has the keys of secrets, the client CA with its key, and the admin token `recovery`. That token gets a new \
 secret once the file is written, so the previous file can no longer call the cluster.")]
     RecoveryFile(RecoveryFileArgs),
-    /// Replace the cluster's CAs while it serves; returns when all hosts use the new ones
+    /// Replace the cluster's CAs while it serves; returns when the hosts use the new ones
     #[command(after_help = "\
 The cluster rotates its CAs by itself, long before they expire. Use this command if a CA's key may have leaked.
 
-A rotation waits for hosts that are down, and `telegraft cluster hosts` shows its state. If the command is interrupted, the \
-cluster completes the rotation by itself. Another rotation begins only after that, so the command is safe to repeat.")]
+A rotation of the peer CA waits for hosts that are down, and `telegraft cluster hosts` shows its state. If the command is \
+interrupted, the cluster completes the rotation by itself, and another one begins only after that. --clients waits for no \
+host that is down, and makes a new CA each time.")]
     RotateCa(RotateArgs),
     /// Show or change the keys of the configuration that all hosts share, such as those of backups and access control
     #[command(after_help = config::after_help())]

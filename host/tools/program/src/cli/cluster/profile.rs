@@ -12,19 +12,22 @@ use telegraft_cli_base::{
     profile::{self, PROFILE_VARIABLE, Profile, ProfileFile},
     secure, token,
 };
+use telegraft_config::managed::private_files;
 use telegraft_ports::input;
 use telegraft_proto::v1::{GetIdentity, GetProfileParts, NewToken, access_entry::Kind};
 
 use super::authorities::{client, explain_older_host};
 use crate::cli::access;
 
-/// The name of the token in a recovery file.
-const RECOVERY_TOKEN_NAME: &str = "recovery";
+/// The proof of a caller that has the token of the active recovery file.
+const RECOVERY_PROOF: &str = "recovery-file";
+/// The name of the file with the client CA, in a folder with a profile.
+const CA_FILE_NAME: &str = "ca.pem";
 
 /// `telegraft cluster profile`
 #[derive(Args, Debug)]
 pub struct ProfileArgs {
-    /// The file to write, or the folder for a profile.toml. It replaces only a profile with the same token
+    /// The file to write, or the folder for a profile.toml and a ca.pem. It replaces only a profile with the same token
     file: PathBuf,
 }
 
@@ -35,9 +38,13 @@ pub async fn run(connection: &Connection, args: &ProfileArgs, output: Output) ->
     let parts = parts
         .map_err(|status| explain_older_host(Failure::from_read_status("getting the hosts and the CA", &status)))?;
     let parts = parts.into_inner();
+    let ca_file = args.file.is_dir().then(|| args.file.join(CA_FILE_NAME));
+    if let Some(ca_file) = &ca_file {
+        check_ca_replaceable(ca_file, &parts.ca, &file)?;
+    }
     let mut profile = Profile {
         hosts: parts.hosts,
-        ca: Some(parts.ca),
+        ca: Some(parts.ca.clone()),
         cert_file: secure::current().and_then(|sources| sources.cert_file.clone()),
         key_file: secure::current().and_then(|sources| sources.key_file.clone()),
         ..Profile::default()
@@ -55,14 +62,29 @@ pub async fn run(connection: &Connection, args: &ProfileArgs, output: Output) ->
         }
         profile.write(&file)?;
     }
-    print(&file, &profile.hosts, created_token.as_deref(), output)
+    if let Some(ca_file) = &ca_file {
+        private_files::replace(ca_file, &parts.ca)
+            .map_err(|error| Failure::from(error).with_note("the profile was written"))?;
+    }
+    print(&file, ca_file.as_deref(), &profile.hosts, created_token.as_deref(), output)
+}
+
+/// Refuses to overwrite another CA in a folder without a profile, because that may be of anything else.
+fn check_ca_replaceable(ca_file: &Path, ca: &str, profile_file: &Path) -> Result<(), Failure> {
+    if !ca_file.exists() || profile_file.exists() || input::text(ca_file).is_ok_and(|text| text.trim() == ca.trim()) {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "{} exists, and is not the cluster's present CA: name another folder, or the profile's file",
+        ca_file.display()
+    )))
 }
 
 /// Whether the caller uses a recovery file's token, which is not for everyday use and ends with the next such file.
 async fn has_recovery_token(connection: &Connection) -> Result<bool, Failure> {
     let caller = connection.access().who_am_i(connection.request(GetIdentity {})).await;
     let caller = caller.map_err(|status| Failure::from_read_status("asking who you are", &status))?.into_inner();
-    Ok(caller.proof == "token" && caller.principal == RECOVERY_TOKEN_NAME)
+    Ok(caller.proof == RECOVERY_PROOF)
 }
 
 /// Creates an admin token, writes the profile with it, and returns the token's name.
@@ -109,14 +131,24 @@ fn token_of(profile: &Profile) -> Option<String> {
     text.map(|text| text.trim().to_owned())
 }
 
-fn print(file: &Path, hosts: &[String], created_token: Option<&str>, output: Output) -> Result<(), Failure> {
+fn print(
+    file: &Path,
+    ca_file: Option<&Path>,
+    hosts: &[String],
+    created_token: Option<&str>,
+    output: Output,
+) -> Result<(), Failure> {
     if output.json {
-        return output.json(&json!({ "file": file.to_string_lossy(), "hosts": hosts, "created_token": created_token }));
+        return output.json(&json!({
+            "file": file.to_string_lossy(), "ca_file": ca_file.map(Path::to_string_lossy), "hosts": hosts,
+            "created_token": created_token,
+        }));
     }
     let credentials = created_token.map_or("your credentials".to_owned(), |name| format!("the new token {name}"));
     let absolute_path = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    let ca_note = ca_file.map(|ca_file| format!(" Applications need {}.", quoted(ca_file))).unwrap_or_default();
     output.line(&format!(
-        "wrote {} with {}, the client CA and {credentials}. To use it, run:\n  export {PROFILE_VARIABLE}={}",
+        "wrote {} with {}, the client CA and {credentials}.{ca_note} To use the profile, run:\n  export {PROFILE_VARIABLE}={}",
         quoted(file),
         hosts.join(", "),
         quoted(&absolute_path)

@@ -82,7 +82,8 @@ async fn write_from_cluster(connection: &Connection, file: &Path) -> Result<(), 
         connection.address
     );
     let operation = Operation::with_own_advice("activating the recovery file", &advice);
-    let request = connection.request(RecoveryFileActivation { token_sha256: created.token_sha256 });
+    let request =
+        connection.request(RecoveryFileActivation { token_sha256: created.token_sha256, key_ids: created.key_ids });
     let Err(status) = operation.wait(client.activate_recovery_file(request)).await else { return Ok(()) };
     if may_have_been_done(&status) {
         return Err(operation.failure(&status));
@@ -121,8 +122,9 @@ fn print(args: &RecoveryFileArgs, output: Output) -> Result<(), Failure> {
         ));
     } else {
         output.line(
-            "The token of the previous recovery file no longer works. Keep that file while you have backups whose secrets \
-             need its keys",
+            "The token of the previous recovery file no longer works. Give the new file to the hosts that start with \
+             `--recovery-file`, because they cannot join with the previous one. Keep that while you have backups whose \
+             secrets need its keys",
         );
     }
     Ok(())

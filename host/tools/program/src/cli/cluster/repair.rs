@@ -16,7 +16,7 @@ use telegraft_ports::chain;
 use telegraft_proto::v1::{HostInfo, MachineStatus, RebuildMachine, change_host::Change};
 use telegraft_server::recovery::OldData;
 
-use super::change_host;
+use super::{authorities, change_host};
 use crate::cli::{
     lifecycle::{COPY_TIMEOUT, ask_to_confirm},
     serve::SettingArgs,
@@ -108,6 +108,8 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
         return Err(Failure::usage(format!("name another host of the cluster of host {id} with --host")));
     }
     let hosts = hosts(&connection).await?;
+    // Only a cluster with managed certificates has CAs.
+    let needs_join_token = authorities::fetch(&connection).await.is_ok();
     let leaving = member_to_remove(&old, &hosts);
     let leaving_id = leaving.unwrap_or(id);
     let mut question =
@@ -128,11 +130,18 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     let old_data_folder = old.set_aside().map_err(failed)?;
     let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);
     if output.json {
-        return output.json(&json!({ "host_id": id, "old_data": old_data_folder, "join": join }));
+        return output.json(&json!({
+            "host_id": id, "old_data": old_data_folder, "join": join, "needs_join_token": needs_join_token,
+        }));
     }
+    let how_to_join = if needs_join_token {
+        "`--join` and a token from `telegraft cluster invite`".to_owned()
+    } else {
+        format!("`--join {join}` unless its configuration names other hosts")
+    };
     output.line(&format!(
         "Host {id} is no longer a member, and its data is in {}: remove that when everything works.\nStart the host, with \
-         `--join {join}` unless its configuration names other hosts. It joins under a new id, and copies the data.",
+         {how_to_join}. It joins under a new id, and copies the data.",
         old_data_folder.display()
     ));
     if leaving_id != id {

@@ -65,9 +65,9 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<Finding> {
     };
     let vacancies = best.vacancies.iter().map(|id| {
         let message = format!(
-            "host {id} was replaced, and no new host has joined since: start one with an empty data folder and --join. If it \
-             joined before, or to stay with fewer hosts, run `telegraft cluster remove {id}`; see \
-             docs/operating/repair/lost-host.md"
+            "host {id} was replaced, and no new host has joined since: start one with an empty data folder and --join (with \
+             managed certificates, `telegraft cluster invite` prints its token). If it joined \
+             before, or to stay with fewer hosts, run `telegraft cluster remove {id}`; see docs/operating/repair/lost-host.md"
         );
         finding(Subject::Peer(*id), message)
     });
