@@ -56,8 +56,8 @@ services:
         if ! test -e recovery.toml && ! compgen -G '/hosts/*/identity' >/dev/null; then
           telegraft cluster recovery-file --new recovery.toml
         fi
-        # In a host's container, the first address is that host.
-        echo 'hosts = ["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7420", "127.0.0.1:7430", "127.0.0.1:7440"]' >profile.new
+        # In a host's container this is that host, and on your computer it is host1.
+        echo 'hosts = ["127.0.0.1:7400"]' >profile.new
         if test -e recovery.toml; then
           sed -n '/^-----BEGIN/,$$p; /^-----END/q' recovery.toml >ca.pem
           grep '^token = ' recovery.toml >>profile.new
