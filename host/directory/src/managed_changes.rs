@@ -61,7 +61,8 @@ fn found_authorities(state: &mut State, found: FoundAuthorities) -> Result<(), R
         return refuse(Code::InvalidArgument, "a cluster needs a client CA and a peer CA");
     }
     let recovery_token = tokens.iter().find(|token| token.name == RECOVERY_TOKEN);
-    let recovery_file = recovery_token.map(|token| recovery_file_record(token, recovery_key_ids));
+    let client_generation = client.as_ref().map_or(0, |authority| authority.generation);
+    let recovery_file = recovery_token.map(|token| recovery_file_record(token, recovery_key_ids, client_generation));
     state.managed =
         Some(Arc::new(ManagedCertificates { client, peer, recovery_file, ..ManagedCertificates::default() }));
     for mut token in tokens {
@@ -142,15 +143,15 @@ fn enroll(state: &mut State, request: EnrollHost) -> Result<EnrolledName, Reject
     Ok(enrolled)
 }
 
-fn recovery_file_record(token: &AccessRecord, key_ids: Vec<String>) -> RecoveryFileRecord {
+fn recovery_file_record(token: &AccessRecord, key_ids: Vec<String>, client_generation: u64) -> RecoveryFileRecord {
     // Decoded bytes share their memory with the whole batch of entries, and would keep it alive.
-    RecoveryFileRecord { token_sha256: Bytes::copy_from_slice(&token.key), key_ids }
+    RecoveryFileRecord { token_sha256: Bytes::copy_from_slice(&token.key), key_ids, client_generation }
 }
 
 /// Records a recovery file, and creates its token or replaces that without an overlap.
 fn set_recovery_file(state: &mut State, file: SetRecoveryFile) -> Result<(), Rejection> {
     let Some(token) = file.token else { return refuse(Code::InvalidArgument, "the token is missing") };
-    managed_mut(state)?.recovery_file = Some(recovery_file_record(&token, file.key_ids));
+    managed_mut(state)?.recovery_file = Some(recovery_file_record(&token, file.key_ids, file.client_generation));
     if state.access.get(AccessKind::Token, RECOVERY_TOKEN).is_some_and(|known| known.key == token.key) {
         return Ok(());
     }

@@ -4,6 +4,7 @@
 mod creation;
 pub mod fleet;
 mod load;
+mod mistakes;
 mod moves;
 mod no_majority;
 mod proof;

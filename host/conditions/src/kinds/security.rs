@@ -18,6 +18,7 @@ pub const KINDS: &[&Kind] = &[
     &TLS_EXPIRED,
     &CREDENTIALS_NOT_STORED,
     &CA_ROTATION_WAITING,
+    &EARLIER_CA_EXPIRING,
     &HOST_NOT_ENROLLED,
     &RECOVERY_FILE_OUTDATED,
     &PLAINTEXT_ACCEPTED,
@@ -143,9 +144,19 @@ pub const CA_ROTATION_WAITING: Kind = Kind {
     name: "ca_rotation_waiting",
     severity: Severity::Warning,
     summary: "The cluster still trusts an earlier peer CA, because a host may need it.",
-    action: "Start that host, remove its own peer certificate from its configuration, or remove it from the cluster.",
+    action: "If that host is down, start or remove it. If it is up, `telegraft status` says what keeps it from the current CA.",
     runbook: "docs/operating/tls.md#a-rotation-waits",
     alert_after: Duration::from_hours(1),
+};
+
+/// A client CA that a rotation has replaced expires within a year.
+pub const EARLIER_CA_EXPIRING: Kind = Kind {
+    name: "earlier_ca_expiring",
+    severity: Severity::Warning,
+    summary: "An earlier client CA expires within a year, and applications may still have it.",
+    action: "Get the present CA with `telegraft cluster profile`, and give it to all applications and to monitoring.",
+    runbook: "docs/operating/tls.md#rotate-a-ca",
+    alert_after: Duration::ZERO,
 };
 
 /// A cluster has moved to managed certificates, and a member has not.
@@ -158,11 +169,11 @@ pub const HOST_NOT_ENROLLED: Kind = Kind {
     alert_after: Duration::from_hours(1),
 };
 
-/// A secret or a CA is encrypted with a key that is not in the active recovery file.
+/// The active recovery file lacks the key of a secret or a CA, or is too many rotations behind the client CA.
 pub const RECOVERY_FILE_OUTDATED: Kind = Kind {
     name: "recovery_file_outdated",
     severity: Severity::Error,
-    summary: "The recovery file lacks a key of secrets, so it cannot restore the secrets and the CA in new backups.",
+    summary: "The recovery file lacks a key of secrets or has too old a CA, so it cannot restore all of a new backup.",
     action: "Write a new file with `telegraft cluster recovery-file`, and keep it apart from the hosts and the backups.",
     runbook: "docs/operating/backup.md#the-recovery-file",
     alert_after: Duration::from_mins(15),

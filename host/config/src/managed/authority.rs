@@ -13,7 +13,7 @@
 
 use std::{
     fmt,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, ensure};
@@ -28,6 +28,8 @@ use crate::tls::{
 
 /// Maximum number of cross certificates in a chain. webpki accepts six intermediate certificates.
 pub const CROSS_CERTIFICATES_MAX: usize = 5;
+/// Time before the expiry of an earlier CA from which operators are told of it.
+const EARLIER_CA_NOTICE: Duration = Duration::from_secs(365 * 86_400);
 
 /// What a CA is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -205,6 +207,15 @@ impl ManagedAuthority {
     /// When the current CA expires.
     pub fn expires(&self) -> SystemTime {
         self.facts.expires
+    }
+
+    /// When the next of the earlier CAs expires, if that is within a year.
+    pub fn near_expiry_of_earlier_ca(&self, now: SystemTime) -> Option<SystemTime> {
+        let expiry_of = |earlier: &EarlierCa| {
+            Pem::from_text("an earlier CA", &earlier.ca).first_certificate().ok().map(|(_, facts)| facts.expires)
+        };
+        let is_near = |expires: &SystemTime| expires.duration_since(now).is_ok_and(|left| left < EARLIER_CA_NOTICE);
+        self.record.earlier.iter().filter_map(expiry_of).filter(is_near).min()
     }
 
     /// Whether at most a fifth of the CA's life is left, or whether another program has dated it in the future.

@@ -1,5 +1,5 @@
-//! Writes files that only their owner can read, atomically and durably. Paths are [resolved](anchor::resolve), so they
-//! stay within a data folder that the host has opened.
+//! Writes files that only their owner can read, and the certificates beside them, atomically and durably. Paths are
+//! [resolved](anchor::resolve), so they stay within a data folder that the host has opened.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -18,10 +18,31 @@ use telegraft_ports::anchor;
 ///
 /// Fails if the disk does.
 pub fn replace(path: &Path, content: &str) -> anyhow::Result<()> {
-    write_and_rename(&anchor::resolve(path), content).with_context(|| format!("cannot write {}", path.display()))
+    write_and_rename(&anchor::resolve(path), content, 0o600).with_context(|| format!("cannot write {}", path.display()))
 }
 
-fn write_and_rename(path: &Path, content: &str) -> io::Result<()> {
+/// Like [`replace`], with the mode 0644. It is for a certificate, which applications of other users read.
+///
+/// # Errors
+///
+/// Fails if the disk does.
+pub fn replace_public(path: &Path, content: &str) -> anyhow::Result<()> {
+    write_and_rename(&anchor::resolve(path), content, 0o644).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Opens a folder, which is created with the mode 0700 if it is missing. Blocks.
+///
+/// # Errors
+///
+/// Fails if the disk does.
+pub fn open_folder(path: &Path) -> anyhow::Result<File> {
+    let folder = anchor::resolve(path);
+    create_folder(&folder)
+        .and_then(|()| File::open(&folder))
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
+fn write_and_rename(path: &Path, content: &str, mode: u32) -> io::Result<()> {
     let folder = parent_folder(path);
     create_folder(folder)?;
     let mut temporary_name = path.as_os_str().to_owned();
@@ -29,7 +50,7 @@ fn write_and_rename(path: &Path, content: &str) -> io::Result<()> {
     let temporary_path = PathBuf::from(temporary_name);
     // What a crash has left may have another mode. If it cannot be removed, the next line fails.
     let _ = fs::remove_file(&temporary_path);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary_path)?;
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary_path)?;
     file.write_all(content.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary_path, path)?;

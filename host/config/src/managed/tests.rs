@@ -359,3 +359,15 @@ fn a_credentials_folder_is_private_and_counts_only_when_it_is_complete() {
     fs::write(path.join("host.toml"), "format = 1\nname = 'host'\n").unwrap();
     assert!(folder.read().is_err(), "damaged credentials are not taken for none");
 }
+
+#[test]
+fn an_earlier_ca_is_near_its_expiry_only_in_its_last_year() {
+    let now = SystemTime::now();
+    let day = Duration::from_secs(86_400);
+    let first = ManagedAuthority::create(AuthorityRole::Client, now).unwrap();
+    let second = first.rotate(now).unwrap();
+    assert_eq!(second.near_expiry_of_earlier_ca(now), None);
+    assert_eq!(second.near_expiry_of_earlier_ca(first.expires() - day * 366), None);
+    assert_eq!(second.near_expiry_of_earlier_ca(first.expires() - day * 364), Some(first.expires()));
+    assert_eq!(second.near_expiry_of_earlier_ca(first.expires() + day), None);
+}

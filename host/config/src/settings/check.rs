@@ -114,7 +114,9 @@ fn check_identity(settings: &Settings, findings: &mut Findings) {
     let own = own.into_iter().filter(|(_, address)| !address.is_empty());
     for (key, address) in own.chain(settings.join.iter().map(|address| ("join", address))) {
         if let Err(why) = check_reachable(address) {
-            findings.push(&[key], format!("{address:?} {why}"));
+            let may_be_file = key == "join" && !address.contains(':');
+            let advice = if may_be_file { ". For a file with a join token, use `--join-token-file`" } else { "" };
+            findings.push(&[key], format!("{address:?} {why}{advice}"));
         }
     }
     if settings.data_dir.as_os_str().is_empty() {

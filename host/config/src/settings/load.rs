@@ -163,6 +163,10 @@ pub fn load(sources: &Sources) -> Result<LoadedSettings, Mistakes> {
         let message = format!("must be at least {}, or 0 for all that is available", format_size(BUDGET_MIN));
         mistakes.push(Mistake { key: "memory_max".to_owned(), message });
     }
+    mistakes.extend(empty_flag_mistakes(sources));
+    let has_join_flag = sources.flags.iter().any(|(path, _)| path == "join");
+    let has_join_variable = sources.variables.iter().any(|(name, _)| name == "TELEGRAFT_JOIN");
+    settings.is_join_given_empty = settings.join.is_empty() && (has_join_flag || has_join_variable);
     mistakes.extend(settings.separate_join_token().map(|message| Mistake { key: "join".to_owned(), message }));
     settings.fit_to_managed_certificates(|key| origins.contains_key(key));
     settings.fit_to_memory(|key| origins.contains_key(key));
@@ -182,6 +186,18 @@ pub fn load(sources: &Sources) -> Result<LoadedSettings, Mistakes> {
         mistake.message = without_join_tokens(&mistake.message);
     }
     if mistakes.is_empty() { Ok(LoadedSettings { settings, origins, warnings }) } else { Err(Mistakes(mistakes)) }
+}
+
+/// Refuses the empty flags with which a script's unset variable would start a host without TLS and access control.
+fn empty_flag_mistakes(sources: &Sources) -> Vec<Mistake> {
+    let mut mistakes = Vec::new();
+    for (path, value) in &sources.flags {
+        if value.is_empty() && ["create", "recovery_file", "join_token_file"].contains(&path.as_str()) {
+            let message = "its flag is empty: give it a path. Is a variable of the shell unset?".to_owned();
+            mistakes.push(Mistake { key: path.clone(), message });
+        }
+    }
+    mistakes
 }
 
 /// Reads the settings file. Returns `None` if there is none, or after adding to `mistakes` why it cannot be used.
@@ -265,11 +281,14 @@ fn unknown_key_mistake(path: &str) -> Mistake {
 /// The key or section that was probably meant: one within a small edit distance, or with the same name in another
 /// section.
 pub(super) fn nearest_key(path: &str) -> Option<&'static str> {
-    let name = path.rsplit('.').next().unwrap_or(path);
     let sections = KEYS.iter().filter_map(|key| Some(key.path.split_once('.')?.0));
-    KEYS.iter()
-        .map(|key| key.path)
-        .chain(sections)
+    nearest_among(path, KEYS.iter().map(|key| key.path).chain(sections))
+}
+
+/// Like [`nearest_key`], for only these `candidates`.
+pub(super) fn nearest_among(path: &str, candidates: impl Iterator<Item = &'static str>) -> Option<&'static str> {
+    let name = path.rsplit('.').next().unwrap_or(path);
+    candidates
         .map(|known| {
             // The same name in another section counts as one edit.
             let elsewhere = if known.rsplit('.').next() == Some(name) { 1 } else { usize::MAX };

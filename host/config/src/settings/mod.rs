@@ -59,6 +59,9 @@ pub struct Settings {
     /// The join token that was among the items of the key `join`.
     #[serde(skip)]
     pub join_token: JoinTokenText,
+    /// Whether `join` is empty because its flag or its variable is, which may be a script's mistake.
+    #[serde(skip)]
+    pub is_join_given_empty: bool,
     /// File with a join token. Empty: none.
     pub join_token_file: PathBuf,
     /// Folder for the operator's files of the cluster that this host creates. Empty: it creates none by itself.
@@ -466,6 +469,7 @@ impl Default for Settings {
             zone: String::new(),
             join: Vec::new(),
             join_token: JoinTokenText::default(),
+            is_join_given_empty: false,
             join_token_file: PathBuf::new(),
             create: PathBuf::new(),
             recovery_file: PathBuf::new(),

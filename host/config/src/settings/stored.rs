@@ -17,7 +17,7 @@ use super::{
     Settings,
     check::{BACKUPS_KEPT_MAX, check},
     keys::{Input, KEYS, Key},
-    load::{LoadedSettings, Mistake, Mistakes, nearest_key},
+    load::{LoadedSettings, Mistake, Mistakes, nearest_among, nearest_key},
 };
 
 const ACME_URL_KEY: &str = "tls.acme.url";
@@ -233,9 +233,10 @@ fn key_mistake(path: &str) -> Option<Mistake> {
         return None;
     }
     let path = truncate_text(path, KEY_BYTES_SHOWN_MAX);
+    let nearest = nearest_among(path, storable_keys().map(|key| key.path)).or_else(|| nearest_key(path));
     let message = if KEYS.iter().any(|key| key.path == path) {
         "belongs to each host, so the cluster does not store it: set it in the host's own configuration".to_owned()
-    } else if let Some(known) = nearest_key(path).filter(|known| *known != path) {
+    } else if let Some(known) = nearest.filter(|known| *known != path) {
         format!("unknown key; did you mean {known}?")
     } else {
         "unknown key; `telegraft cluster config --help` lists the keys".to_owned()

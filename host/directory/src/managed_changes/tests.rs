@@ -217,6 +217,7 @@ fn only_a_new_recovery_file_replaces_its_token() {
         Change::SetRecoveryFile(SetRecoveryFile {
             token: Some(token("", "admin", key)),
             key_ids: vec!["second".to_owned()],
+            client_generation: 1,
         })
     };
     run(&mut state, new_file(6)).unwrap();

@@ -13,7 +13,7 @@ use std::{
 
 use telegraft_ports::input;
 
-use crate::failure::Failure;
+use crate::{failure::Failure, profile::refuse_recovery_file};
 
 /// Maximum size of a file that is read into memory, in bytes: more than any module may have.
 const BYTES_MAX: u64 = 2 << 30;
@@ -63,7 +63,7 @@ impl Destination {
     ///
     /// # Errors
     ///
-    /// If it is a folder or a terminal, or cannot be opened.
+    /// If it is a folder, a terminal or a recovery file, or cannot be opened.
     pub fn open(name: &Path) -> io::Result<Self> {
         let stdout = stdout()?;
         let identity = |file: &fs::Metadata| (file.dev(), file.ino());
@@ -78,7 +78,7 @@ impl Destination {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             Err(error) if name.as_os_str().as_encoded_bytes().ends_with(b"/") => return Err(error),
             _ => match resolve_links(name) {
-                Some(file) => return Ok(Self::File(file)),
+                Some(file) => return refuse_recovery_file(&file).map(|()| Self::File(file)),
                 None => File::options().append(true).open(name)?,
             },
         };

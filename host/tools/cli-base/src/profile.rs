@@ -27,6 +27,9 @@ const SHOWN_KEY_BYTES_MAX: usize = 15;
 /// The format of the recovery files that this program can read.
 const RECOVERY_FORMAT: i64 = 1;
 
+/// Maximum size of a recovery file, in bytes.
+const RECOVERY_BYTES_MAX: u64 = 1 << 20;
+
 /// The first lines of a written profile.
 const HEADER: &str = "\
 # A profile of a Telegraft cluster. Use it with --profile FILE or TELEGRAFT_PROFILE.
@@ -174,11 +177,7 @@ impl Profile {
         ensure!(!input::is_dash(path), "a profile cannot go to standard output: name a file");
         if let Ok(metadata) = fs::metadata(path) {
             ensure!(metadata.is_file(), "it is not a regular file");
-            let old_table = input::text(path).ok().and_then(|text| parse_table(&text).ok());
-            ensure!(
-                !old_table.as_ref().is_some_and(is_recovery_table),
-                "it is a recovery file, which may have the only copy of a cluster's keys: name another file"
-            );
+            refuse_recovery_file(path)?;
         }
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let folder = path.parent().context("it is not the name of a file")?;
@@ -223,6 +222,18 @@ fn parse_table(text: &str) -> anyhow::Result<Table> {
         let line = 1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
         anyhow!("line {line} is not valid TOML: write each key once, as in token = \"TEXT\"")
     })
+}
+
+/// Fails if the file that a command is about to write is a recovery file.
+pub(crate) fn refuse_recovery_file(path: &Path) -> io::Result<()> {
+    let may_be_one =
+        fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.len() <= RECOVERY_BYTES_MAX);
+    if may_be_one && input::text(path).is_ok_and(|text| parse_table(&text).is_ok_and(|table| is_recovery_table(&table)))
+    {
+        let why = "it is a recovery file, which may have the only copy of a cluster's keys: name another file";
+        return Err(io::Error::other(why));
+    }
+    Ok(())
 }
 
 fn is_recovery_table(table: &Table) -> bool {

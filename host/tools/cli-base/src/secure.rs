@@ -218,7 +218,9 @@ pub fn advice(error: &HandshakeError) -> Option<&'static str> {
             "check that this host is of the profile's cluster; for another one, leave out --profile and TELEGRAFT_PROFILE"
         }
         HandshakeError::Untrusted(UnknownIssuer | BadSignature) if has_profile => {
-            "check that this is the client port (by default 7400), and that the profile and its CA are of this cluster"
+            "check that this is the client port (by default 7400), and that the profile and its CA are of this cluster. \
+             If its CA was rotated more than five times since, replace `ca` in the profile with that of a newer profile or \
+             recovery file, or write a new profile with one of those: `telegraft cluster profile FILE`"
         }
         HandshakeError::Untrusted(NotValidForNameContext { .. }) if has_profile => {
             "use one of these in `hosts` of the profile or in --host, or give the host a certificate for this address"

@@ -31,7 +31,7 @@ use tokio::task::spawn_blocking;
 use super::{
     enrollment::Enrollment,
     join_request::{Candidate, CertificateVerdict},
-    newcomer::{CreateRequest, NO_CLUSTER_MESSAGE, Newcomer, Requests},
+    newcomer::{CreateRequest, Newcomer, Requests, no_cluster_message},
 };
 
 /// Pause between two rounds of requests to all known hosts.
@@ -156,7 +156,7 @@ pub async fn become_member(context: JoinContext<'_>, known: Option<Identity>) ->
     if creates_at_once {
         newcomer.set_wait_reason("this host is creating its cluster".to_owned());
     } else if candidates.is_empty() {
-        tracing::warn!("{NO_CLUSTER_MESSAGE}");
+        tracing::warn!("{}", no_cluster_message(settings));
     } else {
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
         lock.create()?;

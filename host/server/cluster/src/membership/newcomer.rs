@@ -16,8 +16,10 @@ use telegraft_server_member::folder::identity::Membership;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Message of a host that has no data and no cluster to join.
-pub(super) const NO_CLUSTER_MESSAGE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
-                         start it with `--join` and the peer address of a member. If it was a member before, do not run \
+const NO_CLUSTER_MESSAGE: &str = "this host belongs to no cluster yet. If it is new, start it with `--create DIR` to create a cluster, or \
+                         with `--join` and a token from `telegraft cluster invite`. `telegraft cluster init` creates an open \
+                         cluster instead, unless you have configured TLS and access control; a host joins that with `--join` \
+                         and the peer address of a member. If it was a member before, do not run \
                          `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
                          with its old id on another host, and start it with `--join` (docs/operating/repair/lost-host.md)";
 
@@ -30,6 +32,15 @@ const EXPECTED_TTL: Duration = Duration::from_secs(3);
 /// Time after the start within which a member would have done so. A host that knows no others creates no cluster
 /// before.
 const EXPECTED_WITHIN: Duration = Duration::from_millis(750);
+
+/// Why a host waits that has no data and no cluster to join.
+pub(super) fn no_cluster_message(settings: &Settings) -> String {
+    if settings.is_join_given_empty {
+        format!("{NO_CLUSTER_MESSAGE}. `join` was given empty: is a variable of the shell unset?")
+    } else {
+        NO_CLUSTER_MESSAGE.to_owned()
+    }
+}
 
 /// A request to create a cluster.
 pub(super) struct CreateRequest {
@@ -67,8 +78,9 @@ impl Newcomer {
         let (create_requests, create) = mpsc::channel(1);
         let (tell_expected, expected) = mpsc::channel(1);
         let knows_hosts = !settings.hosts.is_empty() || !settings.join.is_empty();
+        let why = if member.is_some() { STARTING_MESSAGE.to_owned() } else { no_cluster_message(settings) };
         let newcomer = Self {
-            why: watch::Sender::new(member.map_or(NO_CLUSTER_MESSAGE, |_| STARTING_MESSAGE).to_owned()),
+            why: watch::Sender::new(why),
             member: member.cloned().map(OnceLock::from).unwrap_or_default(),
             create_requests,
             tell_expected,
@@ -138,7 +150,7 @@ impl Newcomer {
     /// has probably lost its data folder, which only its callers can reveal. `None` in all other cases.
     fn missing_folder_advice(&self) -> Option<String> {
         let address = self.caller()?;
-        (*self.why.borrow() == NO_CLUSTER_MESSAGE).then(|| {
+        self.why.borrow().starts_with(NO_CLUSTER_MESSAGE).then(|| {
             format!(
                 "the cluster of the host at {address} has a member at this host's address, but this host does not have that \
                  member's data folder. Is the disk mounted, and is `data_dir` right? If the data is lost, run `telegraft cluster \

@@ -67,6 +67,7 @@ impl Feature for AuthoritiesFeature {
             ReportScope::Cluster => {
                 problems.conditions.extend(reports::rotation_conditions(&machines.host));
                 problems.conditions.extend(reports::recovery_file_condition(&machines.host, &self.0));
+                problems.conditions.extend(reports::earlier_ca_condition(&machines.host, &self.0));
             }
             ReportScope::Machine(_) => {}
         }

@@ -1,16 +1,21 @@
 //! The conditions and metrics of managed certificates.
 
+use std::time::SystemTime;
+
 use telegraft_conditions::{
     Condition, Subject,
-    kinds::security::{CA_ROTATION_WAITING, HOST_NOT_ENROLLED, RECOVERY_FILE_OUTDATED, SECRET_KEY_MISSING},
+    kinds::security::{
+        CA_ROTATION_WAITING, EARLIER_CA_EXPIRING, HOST_NOT_ENROLLED, RECOVERY_FILE_OUTDATED, SECRET_KEY_MISSING,
+    },
 };
+use telegraft_config::{managed::AuthorityRole, tls::pem::format_date};
 use telegraft_proto::internal::{RuleKind, SealedAuthority};
 use telegraft_server_base::telemetry::page::{Page, labels};
 use telegraft_server_member::host::state::HostState;
 
 use crate::{
     progress::{announced_generation, pending_hosts},
-    store::{AuthorityStore, ROLES, role_name, sealed_authority},
+    store::{AuthorityStore, ROLES, is_beyond_recovery_file, role_name, sealed_authority},
 };
 
 /// What this host lacks of its cluster's managed certificates, if anything.
@@ -31,9 +36,14 @@ pub(crate) fn host_condition(host: &HostState, store: &AuthorityStore) -> Option
     Some(Condition::new(&SECRET_KEY_MISSING, Subject::Host, message))
 }
 
-/// Whether a CA or a secret is encrypted with a key that the active recovery file lacks.
+/// Whether the active recovery file is too old for the client CA, or lacks the key of a CA or a secret.
 pub(crate) fn recovery_file_condition(host: &HostState, store: &AuthorityStore) -> Option<Condition> {
     let state = host.directory.current();
+    if is_beyond_recovery_file(&state, state.client_authority()?.generation) {
+        let message = "the recovery file is too many rotations behind the client CA, so it cannot restore that CA: write a new \
+                       one with `telegraft cluster recovery-file FILE`";
+        return Some(Condition::new(&RECOVERY_FILE_OUTDATED, Subject::Cluster, message));
+    }
     let file = state.recovery_file().filter(|file| !file.key_ids.is_empty())?;
     let authorities = [state.client_authority()?, state.peer_authority()?];
     let secrets = state.rules_for_operators(RuleKind::Secret, None);
@@ -47,6 +57,17 @@ pub(crate) fn recovery_file_condition(host: &HostState, store: &AuthorityStore) 
          new one with `telegraft cluster recovery-file FILE`"
     );
     Some(Condition::new(&RECOVERY_FILE_OUTDATED, Subject::Cluster, message))
+}
+
+/// Whether clients may still have an earlier client CA that expires soon. The cluster cannot see which CA they trust.
+pub(crate) fn earlier_ca_condition(host: &HostState, store: &AuthorityStore) -> Option<Condition> {
+    let authority = store.open(&host.directory.current(), AuthorityRole::Client).ok()?;
+    let expires = format_date(authority.near_expiry_of_earlier_ca(SystemTime::now())?);
+    let message = format!(
+        "an earlier client CA expires at {expires}, and applications that still have it fail from then on: get the present \
+         ca.pem with `telegraft cluster profile FOLDER`, and give it to them"
+    );
+    Some(Condition::new(&EARLIER_CA_EXPIRING, Subject::Cluster, message))
 }
 
 /// One condition for each host that keeps the cluster from retiring its earlier peer CAs.
@@ -66,7 +87,9 @@ pub(crate) fn rotation_conditions(host: &HostState) -> Vec<Condition> {
                         and the files of `tls.peer` from its configuration"
                     .to_owned()
             }
-            Some(_) => "has not switched to the current one yet".to_owned(),
+            Some(_) => {
+                "has not switched to the current one yet, or cannot store it in its credentials folder".to_owned()
+            }
         };
         let message = format!("the cluster still trusts an earlier peer CA, because host {id} {why}");
         Condition::new(&CA_ROTATION_WAITING, Subject::Peer(id), message)

@@ -20,11 +20,16 @@ use telegraft_server_member::host::state::HostState;
 use crate::{
     founding::admin_token,
     progress::{announced_generation, pending_hosts},
-    store::{AuthorityStore, ROLES, body, descends_from, key_ids, run_blocking, sealed_authority, unseal},
+    store::{
+        AuthorityStore, ROLES, body, descends_from, has_dropped, is_beyond_recovery_file, key_ids, run_blocking,
+        sealed_authority, unseal,
+    },
 };
 
 /// Default lifetime of an invitation, in seconds.
 const INVITATION_LIFETIME_S: u64 = 3_600;
+/// Maximum lifetime of an invitation, in seconds.
+const INVITATION_LIFETIME_S_MAX: u64 = 366 * 86_400;
 /// How often a rotation is tried. An attempt is repeated only if another change has come first.
 const ATTEMPTS_MAX: u32 = 8;
 /// Maximum size of the ids of a recovery file's keys, in bytes. The directory stores them.
@@ -66,6 +71,28 @@ pub fn profile_parts(host: &HostState, store: &AuthorityStore) -> Result<Profile
     Ok(ProfileParts { hosts, ca })
 }
 
+/// Why a cluster keeps its client CA, when no chain links that to the one of a backup. If their generations are far apart,
+/// nothing shows whether both are of one cluster.
+fn describe_missing_link(own_generation: u64, saved_generation: u64) -> String {
+    if has_dropped(saved_generation, own_generation) {
+        format!(
+            "this cluster's CA has the generation {own_generation}, so it is too old to be linked to the backup's, or is of \
+             another cluster. Clients with the backup's CA fail here: restore into a new cluster with a newer recovery file, \
+             or give them this CA with `telegraft cluster profile`"
+        )
+    } else if has_dropped(own_generation, saved_generation) {
+        format!(
+            "this cluster's CA has the generation {own_generation}, so it is too new to be linked to the backup's, or is of \
+             another cluster. Clients that still have the backup's CA fail here: give them this CA with `telegraft cluster \
+             profile`"
+        )
+    } else {
+        "this cluster's CA is of another cluster, or of other rotations. Clients with the backup's CA fail here: restore into \
+         a new cluster with the recovery file of the backup's cluster, or give them this CA with `telegraft cluster profile`"
+            .to_owned()
+    }
+}
+
 /// The requests of one operator that need the directory's majority.
 pub struct AuthorityRequests<'a> {
     /// The cluster's directory.
@@ -104,6 +131,12 @@ impl AuthorityRequests<'_> {
         let replaced_generation = if request.generation == 0 { current_generation } else { request.generation };
         let mut attempt = 1;
         while sealed_authority(&state, role)?.generation == replaced_generation {
+            if role == AuthorityRole::Client && is_beyond_recovery_file(&state, replaced_generation.saturating_add(1)) {
+                let advice = "after another rotation of the client CA, the recovery file would be too old to restore that \
+                              CA: run `telegraft cluster recovery-file FILE` first. The rotation drops the oldest CA, so \
+                              clients with that CA stop working: give them the present one with `telegraft cluster profile`";
+                return Err(Refusal::new(Cause::PreconditionFailed, advice));
+            }
             let old = self.store.open(&state, role)?;
             let new = run_blocking("the CA was not rotated", move || old.rotate(SystemTime::now())).await?;
             let Err(refusal) = self.replace(&state, &new).await else { break };
@@ -118,6 +151,11 @@ impl AuthorityRequests<'_> {
 
     /// Creates an invitation that lasts for `lifetime_s` seconds, or for the default time if that is 0.
     pub async fn invite(&self, lifetime_s: u64) -> Result<Invitation, Refusal> {
+        if lifetime_s > INVITATION_LIFETIME_S_MAX {
+            return Err(Refusal::bad_call(
+                "an invitation lasts for at most a year, because its token gives all data and keys",
+            ));
+        }
         let host = self.requester.host;
         let state = self.current_state().await?;
         let authority = sealed_authority(&state, AuthorityRole::Client)?;
@@ -169,13 +207,18 @@ impl AuthorityRequests<'_> {
         let content = file.to_toml().map_err(|error| Refusal::defect("the file cannot be encoded").caused_by(error))?;
         let key_ids =
             key_ids(&file.secret_keys).map_err(|error| Refusal::defect("a key has no id").caused_by(error))?;
-        let created = CreatedRecoveryFile { content, token_sha256: file.token.sha256().0.to_vec().into(), key_ids };
+        let created = CreatedRecoveryFile {
+            content,
+            token_sha256: file.token.sha256().0.to_vec().into(),
+            key_ids,
+            client_generation: file.client_authority.generation(),
+        };
         self.requester.always_audited("recovery-file.create", &file.cluster, "", std::future::ready(Ok(created))).await
     }
 
     /// Makes a recovery file the active one, which ends the token of the previous one.
     pub async fn activate_recovery_file(&self, activation: RecoveryFileActivation) -> Result<(), Refusal> {
-        let RecoveryFileActivation { token_sha256, key_ids } = activation;
+        let RecoveryFileActivation { token_sha256, key_ids, client_generation } = activation;
         if Digest::try_from(&*token_sha256).is_err() {
             return Err(Refusal::bad_call("`token_sha256` must have 32 bytes"));
         }
@@ -184,7 +227,7 @@ impl AuthorityRequests<'_> {
         }
         sealed_authority(&*self.current_state().await?, AuthorityRole::Client)?;
         let token = Some(admin_token(RECOVERY_TOKEN, &token_sha256));
-        self.submit(Change::SetRecoveryFile(SetRecoveryFile { token, key_ids })).await
+        self.submit(Change::SetRecoveryFile(SetRecoveryFile { token, key_ids, client_generation })).await
     }
 
     /// Encrypts the CAs with the first key of secrets. Does nothing in a cluster without managed certificates.
@@ -228,9 +271,7 @@ impl AuthorityRequests<'_> {
             return Ok(record(RestoreResult::Kept, "the cluster has rotated it since"));
         }
         if !descends_from(&saved_authority, &own_authority) {
-            let reason = "this cluster has an unrelated CA, which its clients trust: clients of the backup's cluster need a \
-                          new profile";
-            return Ok(record(RestoreResult::Kept, reason));
+            return Ok(record(RestoreResult::Kept, &describe_missing_link(stored.generation, saved.generation)));
         }
         self.replace(&state, &saved_authority).await?;
         Ok(record(RestoreResult::Replaced, ""))

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::UNIX_EPOCH};
 
-use telegraft_config::managed::{AuthorityRole, HostCredentials, ManagedAuthority, SecretKeys};
+use telegraft_config::managed::{AuthorityRole, CROSS_CERTIFICATES_MAX, HostCredentials, ManagedAuthority, SecretKeys};
 use telegraft_directory::State;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
@@ -129,6 +129,18 @@ pub(crate) fn is_copy_of(authority: &ManagedAuthority, sealed: &SealedAuthority)
 /// Whether `later` is `earlier`, or has come from it by rotations that its chain still shows.
 pub(crate) fn descends_from(later: &ManagedAuthority, earlier: &ManagedAuthority) -> bool {
     later.role() == earlier.role() && later.trusted_cas().contains(earlier.ca())
+}
+
+/// Whether the chain of a client CA of the generation `later` has dropped the generation `earlier`.
+pub(crate) fn has_dropped(later: u64, earlier: u64) -> bool {
+    later.saturating_sub(earlier) > CROSS_CERTIFICATES_MAX as u64
+}
+
+/// Whether the active recovery file is too old to restore a client CA of this generation from a backup.
+pub(crate) fn is_beyond_recovery_file(state: &State, generation: u64) -> bool {
+    state
+        .recovery_file()
+        .is_some_and(|file| file.client_generation != 0 && has_dropped(generation, file.client_generation))
 }
 
 fn binding(is_for_peers: bool) -> Rule {

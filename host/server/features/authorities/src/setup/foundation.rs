@@ -11,6 +11,7 @@ use telegraft_server_cluster::membership::joining::own_address;
 
 use super::{
     admin_folder::AdminFolder,
+    inputs::may_exist,
     mistake::{as_mistake, mistake},
 };
 use crate::{credentials::OwnCredentials, store::key_ids};
@@ -73,6 +74,11 @@ pub(super) fn create_files(
 ) -> anyhow::Result<()> {
     let settings = own.live.current();
     let client_address = own_address(&settings, settings.host_id)?.client;
+    let _lock = folder.lock(&settings.data_dir)?;
+    // The caller has looked at the folder without the lock. A profile is this host's only if it has stored credentials.
+    if may_exist(&folder.recovery_file()) || (may_exist(&folder.profile()) && !own.folder.has_host_file()) {
+        return Err(folder.taken_by_another_host());
+    }
     let cluster = moving_cluster.as_ref().map_or(&settings.cluster, |moving| &moving.cluster);
     let mut recovery = RecoveryFile::create(cluster, SystemTime::now())?;
     if let Some(keys) = own_keys {

@@ -155,7 +155,7 @@ fn may_be_in_rotation(authority: &AuthorityInfo, kind: AuthorityKind) -> bool {
 /// What a rotation of this CA waits for; `None` if it is complete.
 fn describe_wait(authority: &AuthorityInfo) -> Option<String> {
     if !authority.pending_hosts.is_empty() {
-        return Some(format!("{} (start or remove a host that is down)", name_hosts(&authority.pending_hosts)));
+        return Some(format!("{} (`telegraft status` says why)", name_hosts(&authority.pending_hosts)));
     }
     authority.trusts_earlier_cas.then(|| "the hosts to stop trusting the earlier CA".to_owned())
 }
@@ -176,6 +176,13 @@ fn print_rotation(list: &AuthorityList, rotated: &[AuthorityKind], output: Outpu
         }
     }
     if rotated.contains(&AuthorityKind::Client) {
+        let generation = authority_of(list, AuthorityKind::Client).generation;
+        let dropped_generation = generation.saturating_sub(CROSS_CERTIFICATES_MAX as u64 + 1);
+        if dropped_generation > 0 {
+            output.line(&format!(
+                "The oldest client CA (generation {dropped_generation}) was dropped: clients with that CA stop working."
+            ));
+        }
         output.line(&format!(
             "Profiles, applications and join tokens with an earlier CA keep working for {CROSS_CERTIFICATES_MAX} \
              rotations, but trust that CA until they get the new one:\n  \

@@ -28,6 +28,7 @@ const CA_FILE_NAME: &str = "ca.pem";
 #[derive(Args, Debug)]
 pub struct ProfileArgs {
     /// The file to write, or the folder for a profile.toml and a ca.pem. It replaces only a profile with the same token
+    /// and one of the cluster's addresses
     file: PathBuf,
 }
 
@@ -56,14 +57,14 @@ pub async fn run(connection: &Connection, args: &ProfileArgs, output: Output) ->
         }
         created_token = Some(write_with_new_token(connection, profile.clone(), &file).await?);
     } else {
-        profile.token_file = token_file_to_keep(&file)?;
+        profile.token_file = token_file_to_keep(&file, &profile.hosts)?;
         if profile.token_file.is_none() {
             profile.token = token::current();
         }
         profile.write(&file)?;
     }
     if let Some(ca_file) = &ca_file {
-        private_files::replace(ca_file, &parts.ca)
+        private_files::replace_public(ca_file, &parts.ca)
             .map_err(|error| Failure::from(error).with_note("the profile was written"))?;
     }
     print(&file, ca_file.as_deref(), &profile.hosts, created_token.as_deref(), output)
@@ -108,14 +109,25 @@ async fn write_with_new_token(connection: &Connection, profile: Profile, file: &
 /// # Errors
 ///
 /// Fails if the file is anything but a profile with the caller's token, because it may have the only copy of another.
-fn token_file_to_keep(file: &Path) -> Result<Option<PathBuf>, Failure> {
+/// Also fails if it has none of the cluster's `hosts`: a restored copy accepts the original's CA and tokens.
+fn token_file_to_keep(file: &Path, hosts: &[String]) -> Result<Option<PathBuf>, Failure> {
     let Ok(metadata) = file.metadata() else { return Ok(None) };
     // Writing refuses what is not a regular file.
     if !metadata.is_file() || metadata.len() == 0 {
         return Ok(None);
     }
     match ProfileFile::read(file) {
-        Ok(old) if token_of(&old.profile) == token::current() => Ok(old.profile.token_file),
+        Ok(old) if token_of(&old.profile) == token::current() => {
+            let old_hosts = &old.profile.hosts;
+            if old_hosts.is_empty() || old_hosts.iter().any(|host| hosts.contains(host)) {
+                return Ok(old.profile.token_file);
+            }
+            Err(Failure::usage(format!(
+                "{} has none of this cluster's addresses ({}), so it may be the profile of another cluster: name another file",
+                file.display(),
+                hosts.join(", ")
+            )))
+        }
         _ => Err(Failure::usage(format!(
             "{} exists, and is not a profile with your token: name another file",
             file.display()

@@ -82,8 +82,11 @@ async fn write_from_cluster(connection: &Connection, file: &Path) -> Result<(), 
         connection.address
     );
     let operation = Operation::with_own_advice("activating the recovery file", &advice);
-    let request =
-        connection.request(RecoveryFileActivation { token_sha256: created.token_sha256, key_ids: created.key_ids });
+    let request = connection.request(RecoveryFileActivation {
+        token_sha256: created.token_sha256,
+        key_ids: created.key_ids,
+        client_generation: created.client_generation,
+    });
     let Err(status) = operation.wait(client.activate_recovery_file(request)).await else { return Ok(()) };
     if may_have_been_done(&status) {
         return Err(operation.failure(&status));
