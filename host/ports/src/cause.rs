@@ -669,16 +669,13 @@ impl Cause {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // This cannot fail, because the buffer is in memory and every type here can be encoded.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_vec(self).unwrap_or_default()
     }
 
     /// Decodes the result of [`Cause::encode`]; `None` for other bytes.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        match postcard::take_from_bytes(bytes) {
-            Ok((cause, [])) => Some(cause),
-            _ => None,
-        }
+        postcard::from_bytes_exact(bytes).ok()
     }
 
     /// The cause without texts that are not results.
