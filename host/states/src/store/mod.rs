@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard, RecursiveRwLock};
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::{
     PinMarker,
@@ -72,7 +72,7 @@ pub struct Store {
     /// Locked while chunks are written or freed.
     files: Mutex<GapsByFile>,
     /// Locked for writing while a sweep looks for lists, and for reading while one is opened or gets another name.
-    names: RwLock<()>,
+    names: RecursiveRwLock<()>,
     /// The states that are open. A sweep keeps their chunks, even if their lists are removed.
     open: Mutex<Vec<Weak<State>>>,
     last_comparison: Mutex<Option<LastComparison>>,
@@ -90,7 +90,7 @@ impl Store {
             let store = Arc::new(Store {
                 machine_folder: machine.to_owned(),
                 files: Mutex::default(),
-                names: RwLock::default(),
+                names: RecursiveRwLock::default(),
                 open: Mutex::default(),
                 last_comparison: Mutex::default(),
                 has_garbage: Arc::default(),
@@ -128,7 +128,7 @@ impl Store {
     /// Runs code that links or renames lists, or their folders, while no sweep searches for lists. A sweep could
     /// otherwise miss a list in both its old and its new place, and free its chunks.
     pub fn while_moving_lists<T>(&self, run: impl FnOnce() -> T) -> T {
-        let _no_sweep = self.names.read_recursive();
+        let _no_sweep = self.names.read();
         run()
     }
 
