@@ -351,7 +351,7 @@ bench-size: measured ## Migrations, snapshots, backups and a new replica of a la
 
 WEED ?= $(TARGET_DIR)/seaweed/bin/weed
 # The newest build of the tests' module that has files.
-WITH_FILES = "$$(ls -t $(BIN)/build/telegraft-fixtures-*/out/orders.wasm | sed -n 1p)" $(WEED) --data $(TARGET_DIR)/bench $(ARGS)
+WITH_FILES = "$$(ls -t $(BIN)/build/telegraft-fixtures/*/out/orders.wasm | sed -n 1p)" $(WEED) --data $(TARGET_DIR)/bench $(ARGS)
 
 .PHONY: bench-files
 bench-files: setup-seaweed measured ## A file of 1 GB in and out of hosts with 512 MiB: peak memory, and the latency of writes
@@ -475,8 +475,8 @@ announce: setup
 	  echo "This is the first build in $(TARGET_DIR). It takes many minutes and some gigabytes of disk; later builds reuse it."; \
 	elif test "$$(cat $(TARGET_DIR)/clone 2>/dev/null)" != "$(CURDIR)"; then \
 	  echo "$(TARGET_DIR) may have the build of another clone, so Telegraft's own crates are compiled again."; \
-	  find $(TARGET_DIR)/{debug,release,guests,dist} -path '*/.fingerprint/*' \( -name 'telegraft*' -o -name 'guest-*' \) -prune \
-	    -exec rm -r {} + 2>/dev/null || true; \
+	  (cd $(TARGET_DIR) && find debug release guests dist -name fingerprint \( -path '*/build/telegraft*' -o -path '*/build/guest-*' \) \
+	    -prune -exec rm -r {} +) 2>/dev/null || true; \
 	fi; \
 	mkdir -p $(TARGET_DIR) && echo "$(CURDIR)" >$(TARGET_DIR)/clone
 

@@ -31,8 +31,8 @@ pub(crate) fn library(name: &str) -> Result<PathBuf> {
     find(&format!("examples/lib{name}.so"))
 }
 
-/// The path of a file that cargo has built. Tests run from target/debug/deps, the demo and the campaigns from
-/// target/debug.
+/// The path of a file that cargo has built. The demo and the campaigns run from target/debug, examples from
+/// target/debug/examples, and tests from target/debug/build/PACKAGE/HASH/out.
 ///
 /// # Errors
 ///
@@ -40,7 +40,8 @@ pub(crate) fn library(name: &str) -> Result<PathBuf> {
 /// build.
 pub fn find(name: &str) -> Result<PathBuf> {
     let own = env::current_exe().context("getting the path of the running executable")?;
-    let found = own.ancestors().skip(1).take(2).map(|folder| folder.join(name)).find(|file| file.is_file());
+    let folders = [1, 2, 5].into_iter().filter_map(|levels_up| own.ancestors().nth(levels_up));
+    let found = folders.map(|folder| folder.join(name)).find(|file| file.is_file());
     let found = found.with_context(|| format!("{name} is not built. {ADVICE}"))?;
     // Cargo sets the first variable for a test, whose children inherit it. A campaign goes on while people edit.
     if env::var_os("CARGO_MANIFEST_DIR").is_some() && env::var_os(BINARY_VARIABLE).is_none() {

@@ -4,6 +4,7 @@ use std::{
     cell::Cell,
     env, fs,
     net::{Ipv4Addr, SocketAddr},
+    path::Path,
     process::Command,
 };
 
@@ -48,7 +49,7 @@ fn start_caddy(folder: &TempDir, listen: SocketAddr, host: Addresses) -> Result<
     let file = folder.path().join("Caddyfile");
     fs::write(&file, format!("{{\nadmin off\nauto_https off\nservers {{\nprotocols h1 h2c\n}}\n}}\n{setup}"))?;
 
-    let unpacked = env::current_exe()?.with_file_name("../../caddy/usr/bin/caddy");
+    let unpacked = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("caddy/usr/bin/caddy");
     let path = env::var_os("PATH").unwrap_or_default();
     let program =
         env::split_paths(&path).map(|folder| folder.join("caddy")).chain([unpacked]).find(|file| file.is_file());

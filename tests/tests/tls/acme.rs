@@ -5,6 +5,7 @@ use std::{
     env,
     fs::{self, File},
     net::{SocketAddr, TcpListener},
+    path::Path,
     process::{Child, Command},
 };
 
@@ -27,7 +28,7 @@ struct Program(Child);
 impl Program {
     fn start(site: &Site, name: &str, arguments: &[&str]) -> Result<Self> {
         let mut folders: Vec<_> = env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect();
-        folders.push(env::current_exe()?.with_file_name("../../pebble/usr/bin"));
+        folders.push(Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("pebble/usr/bin"));
         let folder = folders.iter().find(|folder| folder.join("pebble-challtestsrv").is_file());
         let mut command = Command::new(folder.context("there is no pebble: run `make setup-pebble`")?.join(name));
         let log = File::create(site.cluster.folder()?.join(format!("{name}.log")))?;

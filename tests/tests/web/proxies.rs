@@ -4,6 +4,7 @@
 use std::{
     env, fs,
     net::SocketAddr,
+    path::Path,
     process::{Child, Command},
     time::Duration,
 };
@@ -83,7 +84,7 @@ impl Nginx {
         let file = folder.path().join("nginx.conf");
         fs::write(&file, format!("{own}\nhttp {{\naccess_log off; {}\n{setup}\n}}\n", paths.concat()))?;
 
-        let unpacked = env::current_exe()?.with_file_name("../../nginx/usr/sbin/nginx");
+        let unpacked = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("nginx/usr/sbin/nginx");
         let on_path =
             env::split_paths(&env::var_os("PATH").unwrap_or_default()).map(|one| one.join("nginx")).collect::<Vec<_>>();
         let program = on_path.into_iter().chain([unpacked]).find(|program| program.is_file());

@@ -153,8 +153,8 @@ fn require_target() -> Result<()> {
 /// The target folder for the guests, inside the outer target folder. It outlives this crate's fingerprint, and the
 /// nested cargo need not wait for a lock of the outer one.
 fn guests_target_folder(out: &Path) -> PathBuf {
-    // `out` is TARGET/PROFILE/build/PACKAGE/out.
-    out.ancestors().nth(4).unwrap_or(out).join("guests")
+    // `out` is TARGET/PROFILE/build/PACKAGE/HASH/out.
+    out.ancestors().nth(5).unwrap_or(out).join("guests")
 }
 
 fn compile(root: &Path, target_folder: &Path, what: &[impl AsRef<OsStr>]) -> Result<()> {

@@ -197,8 +197,9 @@ pub fn is_read(method: &MethodDescriptor) -> bool {
 
 /// `TELEGRAFT_BIN`, or the program that was built with these tests.
 pub fn program() -> PathBuf {
-    let beside = env::current_exe().ok().and_then(|tests| Some(tests.parent()?.with_file_name("telegraft")));
-    env::var_os("TELEGRAFT_BIN").map(PathBuf::from).or(beside).unwrap_or_default()
+    // Tests run from target/debug/build/PACKAGE/HASH/out.
+    let built = env::current_exe().ok().and_then(|tests| Some(tests.ancestors().nth(5)?.join("telegraft")));
+    env::var_os("TELEGRAFT_BIN").map(PathBuf::from).or(built).unwrap_or_default()
 }
 
 /// Builds a project, with the store of [`program`].
