@@ -83,7 +83,8 @@ fn program() -> PathBuf {
     let configured = env::var_os("TELEGRAFT_BIN").filter(|name| !name.is_empty()).map(PathBuf::from);
     let built = || {
         let test_program = env::current_exe().ok()?;
-        let folder = test_program.parent().filter(|folder| folder.ends_with("deps"))?;
+        // Tests run from target/debug/build/PACKAGE/HASH/out.
+        let folder = test_program.ancestors().nth(4).filter(|folder| folder.ends_with("build"))?;
         Some(folder.with_file_name("telegraft")).filter(|file| file.is_file())
     };
     configured.or_else(built).unwrap_or_else(|| PathBuf::from("telegraft"))
