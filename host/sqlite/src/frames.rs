@@ -243,7 +243,7 @@ mod tests {
         assert!(is_measured(&conn));
 
         // SAFETY: the connection is used only on the thread that runs its statement.
-        let nested = |call: &Context<'_>| unsafe { call.get_connection() }.map(|conn| is_measured(&conn));
+        let nested = |call: &mut Context<'_>| unsafe { call.get_connection() }.map(|conn| is_measured(&conn));
         conn.create_scalar_function("is_measured", 0, FunctionFlags::SQLITE_UTF8, nested).unwrap();
         assert!(!conn.query_row("SELECT is_measured()", [], |row| row.get::<_, bool>(0)).unwrap());
     }

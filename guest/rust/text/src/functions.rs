@@ -105,6 +105,18 @@ fn argument_bytes<'c>(call: &'c Call<'_>, at: usize) -> &'c [u8] {
     call.value(at).and_then(|value| value.as_bytes().ok()).unwrap_or_default()
 }
 
+/// The argument `at` as a count; `None` if it is missing or NULL.
+fn argument_count(call: &Call<'_>, at: usize) -> Result<Option<u32>> {
+    let Some(place) = call.argument_position(at) else { return Ok(None) };
+    call.context.get(place).map_err(|error| match error {
+        // A module may store this text, so it must not change with rusqlite's wording.
+        Error::InvalidParameterType(_, found) => {
+            Error::UserFunctionError(format!("Invalid function parameter type {found} at index {place}").into())
+        }
+        other => other,
+    })
+}
+
 /// The SQL steps of a function that splits its arguments into words, in proportion to their bytes.
 fn split_cost(call: &Call<'_>) -> u64 {
     let bytes_per_step = if call.engine == Rules::First { 2 } else { 8 };
@@ -233,7 +245,7 @@ fn rank(call: &Call<'_>) -> Result<Value> {
 fn snippet(call: &Call<'_>) -> Result<Value> {
     let text = argument_text(call, 0);
     let query = query(call, 1, call.engine)?;
-    let word_count: Option<u32> = call.argument_position(3).map_or(Ok(None), |place| call.context.get(place))?;
+    let word_count = argument_count(call, 3)?;
     let word_count = word_count.map_or(SNIPPET_WORDS, |word_count| word_count.max(1) as usize);
     let text = truncated(&text, TEXT_BYTES_MAX);
     let places = mark_matches(text, &query, call.engine);

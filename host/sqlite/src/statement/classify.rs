@@ -10,6 +10,11 @@ use crate::{
     value::StoreError,
 };
 
+/// The error for a text without a statement that can run, such as a comment.
+pub(super) fn empty_statement_error() -> StoreError {
+    StoreError::Invalid("the statement is empty".to_owned())
+}
+
 /// Converts an error of SQLite into the result of the guest's statement. Takes the reason if the statement was refused.
 pub(super) fn classify(context: &StatementContext<'_>, error: SqlError) -> SqlEnd {
     if let Some(why) = context.policy.take_denied() {
@@ -18,6 +23,7 @@ pub(super) fn classify(context: &StatementContext<'_>, error: SqlError) -> SqlEn
     let (code, message) = match &error {
         SqlError::SqliteFailure(e, message) => (e.code, message.clone()),
         SqlError::SqlInputError { error: e, msg, .. } => (e.code, Some(msg.clone())),
+        SqlError::Empty => return SqlEnd::Guest(empty_statement_error()),
         SqlError::MultipleStatement => {
             return SqlEnd::Guest(StoreError::Invalid("one statement at a time".to_owned()));
         }

@@ -4,6 +4,7 @@ use rusqlite::types::{ToSqlOutput, ValueRef};
 use telegraft_guest_text::{Rewritten, rewrite};
 
 use super::{
+    classify::empty_statement_error,
     context::StatementContext,
     file_list::FileListStatement,
     prepare::PreparedStatement,
@@ -58,12 +59,11 @@ impl Database {
     /// reported as a guest's mistakes, since the statement is the author's.
     pub(super) fn rows_as_host(&self, sql: &str, params: &[Value], limits: SqlLimits) -> Result<Rows, SqlEnd> {
         let invalid = |error: rusqlite::Error| {
-            SqlEnd::Guest(
-                self.policy
-                    .call
-                    .take_denied()
-                    .map_or_else(|| StoreError::Invalid(error.to_string()), StoreError::Denied),
-            )
+            SqlEnd::Guest(match self.policy.call.take_denied() {
+                Some(why) => StoreError::Denied(why),
+                None if matches!(error, rusqlite::Error::Empty) => empty_statement_error(),
+                None => StoreError::Invalid(error.to_string()),
+            })
         };
         let mut statement = self.conn.prepare(sql).map_err(invalid)?;
         for (at, param) in params.iter().enumerate() {

@@ -4,7 +4,11 @@
 use rusqlite::{CachedStatement, ErrorCode, Statement, StatementStatus};
 use telegraft_ports::Cause;
 
-use super::{classify::classify, context::StatementContext, file_list::refuse_expanded_text};
+use super::{
+    classify::{classify, empty_statement_error},
+    context::StatementContext,
+    file_list::refuse_expanded_text,
+};
 use crate::{
     bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
     cost::{compiling::text_steps, reach::REACH_MIN, tokens::Part},
@@ -102,7 +106,7 @@ impl<'d> PreparedStatement<'d> {
             return Err(SqlEnd::Guest(StoreError::Denied(SELECT_WRITES_REFUSAL.to_owned())));
         }
         if kind.read_only && prepared.statement().column_count() == 0 {
-            return Err(SqlEnd::Guest(StoreError::Invalid("the statement is empty".to_owned())));
+            return Err(SqlEnd::Guest(empty_statement_error()));
         }
         // Do not cache DDL or a PRAGMA, because the authorizer must see them each time, nor a statement whose planning
         // must be charged each time. An idle write may have work to do the next time.
@@ -162,7 +166,6 @@ fn is_idle_write(statement: &Statement<'_>) -> bool {
     if !statement.readonly() || statement.column_count() != 0 {
         return false;
     }
-    // SQLite has no text if it has found no statement.
     let text = statement.expanded_sql().unwrap_or_default();
     let parts = Part::parse(&text).unwrap_or_default();
     parts.iter().find(|part| !part.is_sign(b';')).is_some_and(|first| first.is_any(&["CREATE", "DROP", "REINDEX"]))
