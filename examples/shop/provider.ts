@@ -9,7 +9,6 @@
 import { createHmac } from "node:crypto";
 import { createServer, request, type Server } from "node:http";
 import { text } from "node:stream/consumers";
-import { fileURLToPath } from "node:url";
 
 export interface Response {
   status: number;
@@ -24,16 +23,19 @@ export class Provider {
   readonly #canceled = new Set<string>();
   /** What is known about each Idempotency-Key. */
   readonly #keys = new Map<string, { request: string; attempts: number; response?: Response }>();
+  readonly #apiKey: string;
+  readonly #log: (line: string) => void;
+  confirm: (account: string, order: string) => void;
 
-  constructor(
-    private readonly apiKey: string,
-    public confirm: (account: string, order: string) => void,
-    private readonly log: (line: string) => void = () => {},
-  ) {}
+  constructor(apiKey: string, confirm: Provider["confirm"], log: (line: string) => void = () => {}) {
+    this.#apiKey = apiKey;
+    this.confirm = confirm;
+    this.#log = log;
+  }
 
   /** Returns nothing if the response is lost. */
   answer(path: string, header: (name: string) => string | undefined, body: string): Response | undefined {
-    if (header("authorization") !== `Bearer ${this.apiKey}`) {
+    if (header("authorization") !== `Bearer ${this.#apiKey}`) {
       return response(401, "the API key is wrong");
     }
     const key = header("idempotency-key");
@@ -57,7 +59,7 @@ export class Provider {
 
   #perform(path: string, account: string, order: string, card: unknown, cents: unknown): Response {
     if (path === "/cancellations") {
-      this.log(`refunded ${this.charges.get(order) ?? 0} cents for order ${order}`);
+      this.#log(`refunded ${this.charges.get(order) ?? 0} cents for order ${order}`);
       this.charges.delete(order);
       this.#canceled.add(order);
       return response(200, "canceled");
@@ -69,10 +71,10 @@ export class Provider {
       return response(409, "the order is canceled");
     }
     if (card !== "good" && card !== "flaky" && card !== "silent") {
-      this.log(`declined ${cents} cents for order ${order}`);
+      this.#log(`declined ${cents} cents for order ${order}`);
       return response(402, "the card is declined");
     }
-    this.log(`charged ${cents} cents for order ${order}`);
+    this.#log(`charged ${cents} cents for order ${order}`);
     this.charges.set(order, (this.charges.get(order) ?? 0) + cents);
     if (card !== "silent") {
       this.confirm(account, order);
@@ -121,7 +123,7 @@ function deliver(port: string, account: string, order: string) {
     .end(body);
 }
 
-if (process.argv[1] === fileURLToPath(import.meta.url)) {
+if (import.meta.main) {
   const confirm = (account: string, order: string) => deliver(process.argv[2] ?? "7400", account, order);
   new Provider("the-key-of-the-shop", confirm, (line) => console.log(`provider: ${line}`))
     .server()

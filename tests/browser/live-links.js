@@ -13,7 +13,7 @@ import { createConnectTransport } from "@connectrpc/connect-web";
 import { createElement, StrictMode, useLayoutEffect } from "react";
 import { createRoot } from "react-dom/client";
 
-import { fetchTransport, withoutRedirects } from "../../clients/typescript/src/fetch.ts";
+import { fetchTransport } from "../../clients/typescript/src/fetch.ts";
 import { Client, connectPage } from "../../clients/typescript/src/index.ts";
 import { useLive, usePages } from "../../clients/typescript/src/react.ts";
 import { describe } from "./calls.js";
@@ -229,7 +229,7 @@ test("a list grows and advances although its head changes before each page arriv
   for (let row = 0; row < 6; row++) await prepend();
   const writing = async (url, init) => {
     if (isBusy) await prepend();
-    return withoutRedirects(url, init);
+    return fetch(url, init);
   };
   const transport = (baseUrl) => fetchTransport(baseUrl, writing);
   const client = connect(t, [host], { socket: false, transport, attemptTimeoutMs });

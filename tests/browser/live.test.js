@@ -43,9 +43,8 @@ async function bundle(name) {
 async function inNode(name, words, timeout) {
   const script = join(data, name.replace(/js$/, "mjs"));
   writeFileSync(script, await bundle(name));
-  const flags = globalThis.WebSocket ? [] : ["--experimental-websocket"];
   const env = { ...process.env, NODE_TEST_CONTEXT: undefined };
-  const ran = run(process.execPath, [...flags, script, ...words], { env, timeout });
+  const ran = run(process.execPath, [script, ...words], { env, timeout });
   return (await ran.catch((error) => assert.fail(`${error.message}\n${error.stdout}`))).stdout;
 }
 

@@ -44,7 +44,7 @@ test("a fresh clone of a workspace of pnpm builds with one command, and gives th
   run("first", "git", "-c", "user.name=Ada", "-c", "user.email=ada@example.com", "commit", "--quiet", "--message=first");
   run(".", "git", "clone", "--quiet", "first", "clone");
   assert.deepEqual(build("clone"), first);
-  run("clone", "pnpm", "install", "--frozen-lockfile", "--prod=false");
+  run("clone", "pnpm", "install", "--frozen-lockfile", "--prod=false", "--config.strict-dep-builds=false");
   assert.equal(run("clone", "git", "status", "--short"), "");
   assert.equal(run("clone", "git", "ls-files", "*-lock.*"), "pnpm-lock.yaml\n");
 });

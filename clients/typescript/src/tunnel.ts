@@ -1,6 +1,5 @@
 // A `fetch` over the WebSocket to one host: when the socket is opened, who shares it, and when to do without it.
 
-import { withoutRedirects } from "./fetch.js";
 import { Socket } from "./socket.js";
 import { unlessAborted } from "./wait.js";
 
@@ -63,7 +62,7 @@ export class Tunnel {
       this.#connecting ??= this.#connect().finally(() => (this.#connecting = undefined));
       await unlessAborted(this.#connecting, signal);
     }
-    if (!this.#socket) return withoutRedirects(url, init);
+    if (!this.#socket) return globalThis.fetch(url, init);
     const headers = new Headers(init.headers);
     headers.set("accept-encoding", typeof DecompressionStream === "undefined" ? "identity" : "gzip");
     return expanded(await this.#socket.post({ path: new URL(`${url}`).pathname, headers, body, signal }));

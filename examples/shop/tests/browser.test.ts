@@ -25,7 +25,7 @@ for (const name of ["venue", "loyalty", "node_modules"]) symlinkSync(resolve(nam
 const stdio: ["ignore", "pipe", "inherit"] = ["ignore", "pipe", "inherit"];
 const env = { ...process.env, TELEGRAFT_ACCESS_REQUIRED: "true" };
 const shop = spawn("telegraft", ["dev", "--base-port", BASE_PORT], { cwd: project, stdio, env });
-const provider = spawn(process.execPath, ["--import", "tsx", "provider.ts", BASE_PORT], { stdio });
+const provider = spawn(process.execPath, ["provider.ts", BASE_PORT], { stdio });
 const closed = once(shop, "close");
 const output = createInterface(shop.stdout);
 const lines: string[] = [];

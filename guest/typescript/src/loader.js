@@ -2,20 +2,23 @@
 // Use it with `node --import @telegraft/module/loader`. It also records what native tests need to imitate a host (`native/records.ts`).
 
 import { existsSync, readFileSync } from "node:fs";
-import { createRequire, register } from "node:module";
+import { createRequire, registerHooks } from "node:module";
 import { basename, dirname, join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { isMainThread } from "node:worker_threads";
 
 const require = createRequire(import.meta.url);
 const LIBRARY = new URL(".", import.meta.url).href;
 const RECORDS = "telegraft.records";
 
-// Node.js imports this file again in another thread, for the two functions below.
-if (isMainThread) {
-  register(import.meta.url);
-  process.setSourceMapsEnabled(true);
-  startRecords();
+registerHooks({ resolve, load });
+process.setSourceMapsEnabled(true);
+removeTemporal();
+startRecords();
+
+/** The engine has no `Temporal`. A polyfill would hand out that of Node.js, which has the computer's clock and zones. */
+function removeTemporal() {
+  Reflect.deleteProperty(globalThis, "Temporal");
+  Reflect.deleteProperty(Date.prototype, "toTemporalInstant");
 }
 
 function startRecords() {
@@ -111,39 +114,55 @@ function withRecordOfVariables(code, isJson = false) {
   return `${code}\n;globalThis[globalThis.Symbol.for("${RECORDS}")]?.variables.set(import.meta.url, [${recorded.join(", ")}]);`;
 }
 
-/** @type {import("node:module").ResolveHook} */
-export async function resolve(specifier, context, next) {
+/**
+ * Whether `require` asks for a file. Packages expect its usual rules, also for JSON.
+ * @param {{ conditions: string[] }} context
+ */
+function isRequired({ conditions }) {
+  return conditions.includes("require");
+}
+
+/** @type {import("node:module").ResolveHookSync} */
+function resolve(specifier, context, next) {
+  if (isRequired(context)) {
+    return next(specifier, context);
+  }
   // The library has hundreds of imports, and a failed attempt is slow.
   if (context.parentURL?.startsWith(LIBRARY) && specifier.startsWith(".")) {
     return { url: new URL(specifier.replace(/\.js$/, ".ts"), context.parentURL).href, shortCircuit: true };
   }
   try {
-    return await next(specifier, context);
+    return next(specifier, context);
   } catch (error) {
     const stem = specifier.replace(/\.js$/, "");
     for (const ending of [".ts", ".js", "/index.ts", "/index.js"]) {
-      const found = await Promise.resolve(next(stem + ending, context)).catch(() => undefined);
-      if (found) {
-        return found;
+      try {
+        return next(stem + ending, context);
+      } catch {
+        // If no ending fits, the first error has the name that the author wrote.
       }
     }
     throw error;
   }
 }
 
-/** @type {import("node:module").LoadHook} */
-export async function load(url, context, next) {
+/** @type {import("node:module").LoadHookSync} */
+function load(url, context, next) {
+  if (isRequired(context)) {
+    return next(url, context);
+  }
   const ending = /^file:.*\.(ts|json)$/.exec(url)?.[1];
   if (ending !== "ts" && ending !== "json") {
-    const loaded = await next(url, context);
+    const loaded = next(url, context);
     if (loaded.format !== "module" || !isAuthors(url)) {
       return loaded;
     }
     return { ...loaded, source: withRecordOfVariables(String(loaded.source)) };
   }
-  const { transform } = /** @type {typeof import("esbuild")} */ (require("esbuild"));
+  // Node.js itself strips no types in `node_modules`, and refuses enums.
+  const { transformSync } = /** @type {typeof import("esbuild")} */ (require("esbuild"));
   /** @type {import("esbuild").TransformOptions} */
   const options = { loader: ending, format: "esm", target: "es2022", sourcemap: "inline", sourcefile: fileURLToPath(url) };
-  const { code } = await transform(readFileSync(new URL(url)), options);
+  const { code } = transformSync(readFileSync(new URL(url)), options);
   return { format: "module", source: isAuthors(url) ? withRecordOfVariables(code, ending === "json") : code, shortCircuit: true };
 }

@@ -2,7 +2,6 @@
 
 import { fromBinary } from "@bufbuild/protobuf";
 
-import "./base64.js";
 import { mix, withHyphens } from "./context.js";
 import { CallResultSchema } from "./descriptors.js";
 import { withEntrySources } from "./entry.js";

@@ -1,8 +1,8 @@
 // Conversions between texts, bytes, and *binary strings*, which have one character for each byte. A loop over bytes costs much fuel
 // in an interpreter, so these use the engine's own functions.
 
-/** The conversions that the module's engine has, and Node.js 20 has not. */
-const Bytes = Uint8Array as { fromBase64?(text: string): Uint8Array<ArrayBuffer> };
+/** The `lib` in a project's `tsconfig.json` may lack this conversion. */
+const Bytes = Uint8Array as unknown as { fromBase64(text: string): Uint8Array<ArrayBuffer> };
 
 /** The UTF-8 of a text, as a binary string. Half of a surrogate pair becomes U+FFFD. */
 export function utf8(text: string): string {
@@ -16,7 +16,7 @@ export function byteLength(text: string): number {
 }
 
 export function toBytes(binary: string): Uint8Array<ArrayBuffer> {
-  return Bytes.fromBase64?.(btoa(binary)) ?? Uint8Array.from(binary, (character) => character.charCodeAt(0));
+  return Bytes.fromBase64(btoa(binary));
 }
 
 /** The number of bytes that are passed as the arguments of one call. */

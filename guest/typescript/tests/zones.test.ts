@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
 
-import "../src/base64.js";
 import { Formatter } from "../src/engine/intl/format.js";
 import { ZoneDatabase, useZones, zoneNames, zoneOf } from "../src/engine/intl/zones.js";
 import { UsageError } from "../src/failure.js";

@@ -4,7 +4,6 @@
 // The empty engine's `describe` asks for the bundle as a setting, evaluates it, and takes over its exports.
 
 import { createHash } from "node:crypto";
-import { setFlagsFromString } from "node:v8";
 
 import { CORE, CORE_FUNC, CORE_PREAMBLE, Reader, join, list, number, sectionsOf, sized, type Bytes } from "./binary.js";
 import { COMPONENT, SORT, flatten } from "./flatten.js";
@@ -13,7 +12,6 @@ import type { World } from "./world.js";
 // The types of Node.js lack this.
 type Exports = Record<string, unknown>;
 declare const WebAssembly: {
-  validate(bytes: Uint8Array): boolean;
   Module: new (bytes: Uint8Array) => object;
   Instance: new (module: object, imports: Record<string, Exports>) => { exports: Exports };
 };
@@ -61,10 +59,6 @@ const compiled = new Map<string, object>();
 function compile(module: Uint8Array): object {
   const key = createHash("sha1").update(module).digest("hex");
   if (!compiled.has(key)) {
-    if (!WebAssembly.validate(module)) {
-      // Later versions of Node.js have this by default.
-      setFlagsFromString("--experimental-wasm-extended-const");
-    }
     compiled.set(key, new WebAssembly.Module(module));
   }
   return compiled.get(key)!;

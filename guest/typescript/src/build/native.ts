@@ -6,7 +6,6 @@ import { pathToFileURL } from "node:url";
 import { build, type Plugin } from "esbuild";
 
 import * as library from "../index.js";
-import "../base64.js";
 import { withoutNode } from "./bundle.js";
 import { Mistake } from "./mistake.js";
 import { noteRead } from "./sources.js";

@@ -20,6 +20,7 @@ export const INSTEAD = new Map([
   ["process", "read the machine's settings with store.setting"],
   ["__dirname", "keep data in tables, or import a JSON file"],
   ["__filename", "keep data in tables, or import a JSON file"],
+  ["navigator", "have the client send its language or its browser in the request"],
   ["WebAssembly", "use a package that is written in JavaScript"],
 ]);
 

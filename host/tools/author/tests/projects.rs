@@ -180,7 +180,14 @@ fn the_lock_file_of_release_0_5_0_still_has_all_packages_of_the_library() -> Res
         "@bufbuild/protobuf": "2.17.0", "@types/node": "20.19.0", "acorn": "8.19.2", "componentize-qjs": "0.5.0",
         "esbuild": "0.28.2", "typescript": "7.1.2", "whatwg-url": "14.2.0",
     });
-    assert_eq!(library["dependencies"], locked);
+    for (name, allowed) in library["dependencies"].as_object().into_iter().flatten() {
+        let mut versions = allowed.as_str().unwrap_or_default().split(" || ");
+        ensure!(versions.any(|version| locked[name.as_str()] == version), "{name} must be {allowed}");
+    }
+    assert_eq!(
+        library["dependencies"].as_object().map(serde_json::Map::len),
+        locked.as_object().map(serde_json::Map::len)
+    );
     Ok(())
 }
 

@@ -78,7 +78,7 @@ export class Program {
       // A source's own map may lack the text.
       const text = content ?? "";
       const ends = [...text.matchAll(/\r\n|[\n\r\u2028\u2029]/g)].map((end) => end.index + end[0].length);
-      this.#sources.set(decodeURIComponent(map.sources[at]), { text, starts: [0, ...ends] });
+      this.#sources.set(decodeURIComponent(map.sources[at] ?? ""), { text, starts: [0, ...ends] });
     });
     for (const stack: AnyNode[] = [parse(code, { ecmaVersion: "latest", sourceType: "module", locations: true })]; stack.length > 0; ) {
       const node = stack.pop()!;

@@ -19,7 +19,8 @@ pub(crate) fn recorded_inputs(project: &Path, digest: &str) -> Result<String, Bu
 /// The command that runs a library's own build, so that it writes the file.
 pub(super) fn recording_command(project: &Path, build: &str) -> Result<Command, BuildError> {
     let mut command = Command::new("node");
-    command.current_dir(project).args(["--import", LOADER]);
+    // The copy's loader calls `module.register`, which Node.js has deprecated. The author cannot change that.
+    command.current_dir(project).args(["--disable-warning=DEP0205", "--import", LOADER]);
     let source = fs::read_to_string(project.join("telegraft/build/component.ts")).unwrap_or_default();
     if !source.contains(".telegraft/inputs") {
         GeneratedFolder::open(project)?.write("note-inputs.ts", include_str!("note-inputs.mts"))?;

@@ -11,6 +11,7 @@ type Step<Result> = (main: string) => Promise<Result>;
 const hash = (data: Uint8Array | string): string => createHash("sha256").update(data).digest("hex");
 
 // Node.js imports this file again in another thread, for `load`.
+// `register` is deprecated, but the loaders of those releases use it, and `load` must get their results.
 if (isMainThread) {
   register(import.meta.url);
   // This process is replaced when the library changes.

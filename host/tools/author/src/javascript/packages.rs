@@ -22,10 +22,9 @@ use crate::{
 };
 
 /// The oldest major version of Node.js that the tools support.
-const NODE_MIN: u32 = 20;
+const NODE_MIN: u32 = 26;
 
-pub(super) const GET_NODE: &str =
-    "install Node.js 20.19 or later with npm: https://nodejs.org, or the distribution's packages nodejs and npm";
+pub(super) const GET_NODE: &str = "install Node.js 26 or later with npm: https://nodejs.org";
 
 const GET_PACKAGES: &str = "npm (it needs a package registry; `npm config set registry` sets another than the default)";
 
@@ -177,6 +176,8 @@ fn install(root: &Path, manager: PackageManager, only_lock: bool, say: &mut dyn 
     if manager == PackageManager::Pnpm {
         let mut pnpm = Command::new("pnpm");
         pnpm.current_dir(root).args(["install", "--prod=false", "--no-frozen-lockfile"]);
+        // pnpm would fail because it skips the installation script of esbuild, which works without it.
+        pnpm.arg("--config.strict-dep-builds=false");
         // pnpm would ask before it replaces `node_modules`, but it has no terminal here.
         pnpm.arg("--config.confirmModulesPurge=false").args(only_lock.then_some("--lockfile-only"));
         return tool::run(&mut pnpm, "pnpm", "this module uses it: npm install --global pnpm", say);
