@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - name: Make room for the build
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - name: Keep the crates' sources, the compiled RocksDB, and the tools that `make` installs
@@ -60,7 +60,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       # Without a cache, so that a release contains nothing that another run has built.
       - run: make dist dist-check
       - uses: actions/upload-artifact@v4

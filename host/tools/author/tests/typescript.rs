@@ -27,7 +27,7 @@ const FILES: [(&str, &str); 8] = [
 
 /// The packages that [`PROBE`] uses.
 const PACKAGES: [&str; 6] =
-    ["dayjs@1.11.23", "decimal.js@10.6.0", "luxon@3.7.2", "@types/luxon@3.7.6", "uuid@14.0.3", "zod@4.6.7"];
+    ["dayjs@1.11.23", "decimal.js@10.6.0", "luxon@3.7.2", "@types/luxon@3.7.6", "uuid@14.0.3", "zod@4.7.4"];
 
 /// The cases of [`PROBE`] that fail at their own line, and a part of the rejection or of the log.
 const LOCATED: [(&str, &str); 16] = [
