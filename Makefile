@@ -47,7 +47,7 @@ SHOP = cd examples/shop && export PATH="$(abspath $(BIN)):$$PATH" && npm ci --no
 
 .PHONY: shop
 shop: setup-node programs ## The ticket shop of examples/shop; stays up until Ctrl-C (needs Node.js)
-	$(SHOP) && { node --import tsx provider.ts & trap "kill $$! 2>/dev/null || true" EXIT; trap : INT; telegraft dev; }
+	$(SHOP) && { node provider.ts & trap "kill $$! 2>/dev/null || true" EXIT; trap : INT; telegraft dev; }
 
 .PHONY: programs
 programs: announce ## The programs that `make demo` needs: telegraft, the modules, the demo
