@@ -119,6 +119,12 @@ pub enum ClusterFeature {
     RecordedRestores,
     /// Modules may wait, set statuses, read `continuity`, serve streams in steps, and declare linearizable reads.
     GeneralServices,
+    /// A module can get the response to an outgoing call in parts.
+    ResponseParts,
+    /// The credentials of sign-in and of the bucket belong to a project, and sign-in has further options.
+    ProjectCredentials,
+    /// A project names the methods that visitors may call, and gives its users roles.
+    ProjectAccess,
     /// Modules may import WASI 0.2.
     Wasi,
     /// The directory stores the CAs of the hosts' certificates, and enrolls new hosts.
@@ -183,6 +189,9 @@ impl ClusterFeature {
             | Self::SingleChunks
             | Self::LogBundles
             | Self::RecordedRestores
+            | Self::ResponseParts
+            | Self::ProjectCredentials
+            | Self::ProjectAccess
             | Self::GeneralServices
             | Self::Wasi
             | Self::ManagedCertificates
