@@ -34,6 +34,10 @@ fn form(text: &[u8]) -> Form {
     form_urlencoded::parse(text).into_owned().collect()
 }
 
+fn has_client_secret(head: &str) -> bool {
+    head.contains(&format!("Basic {}", STANDARD.encode("private:a%2Bclient%3Asecret")))
+}
+
 /// The provider, which runs until the test ends.
 #[derive(Clone)]
 pub struct Provider {
@@ -41,25 +45,17 @@ pub struct Provider {
     pub url: String,
     key: Arc<Ed25519KeyPair>,
     codes: Arc<Mutex<Codes>>,
-    refuses_user_info: bool,
+    /// The status line of its UserInfo endpoint; `None` if it has none.
+    user_info_status: Arc<Mutex<Option<&'static str>>>,
 }
 
 impl Provider {
     /// Starts it at an address on loopback.
     pub async fn start(address: &str) -> Result<Self> {
-        Self::listen(address, false).await
-    }
-
-    /// Starts one that has a UserInfo endpoint, which takes no access token.
-    pub async fn refusing_user_info(address: &str) -> Result<Self> {
-        Self::listen(address, true).await
-    }
-
-    async fn listen(address: &str, refuses_user_info: bool) -> Result<Self> {
         let listener = TcpListener::bind(address.parse::<SocketAddr>()?).await?;
         let key = Arc::new(Ed25519KeyPair::from_seed_unchecked(&[7; 32]).ok().context("no key")?);
-        let provider =
-            Self { url: format!("http://{}", listener.local_addr()?), key, codes: Arc::default(), refuses_user_info };
+        let url = format!("http://{}", listener.local_addr()?);
+        let provider = Self { url, key, codes: Arc::default(), user_info_status: Arc::default() };
         let serving = provider.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -67,6 +63,11 @@ impl Provider {
             }
         });
         Ok(provider)
+    }
+
+    /// Gives it a UserInfo endpoint, which answers with this status line, such as `200 OK`, and never with claims.
+    pub fn break_user_info(&self, status: &'static str) {
+        *self.user_info_status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
     }
 
     /// Its line under `[sign_in]`, for a public client that lets anyone in.
@@ -98,7 +99,7 @@ impl Provider {
         let (asked, claims) = self.codes().remove(sent.get("code")?)?;
         let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, sent.get("code_verifier")?.as_bytes()));
         let is_client = match asked["client_id"].as_str() {
-            "private" => head.contains(&format!("Basic {}", STANDARD.encode("private:a%2Bclient%3Asecret"))),
+            "private" => has_client_secret(head),
             _ => sent.get("client_id") == asked.get("client_id"),
         };
         let is_same = challenge == asked["code_challenge"] && sent.get("redirect_uri") == asked.get("redirect_uri");
@@ -115,11 +116,13 @@ impl Provider {
         let mut body = vec![0; length.unwrap_or(0)];
         stream.read_exact(&mut body).await?;
         let [consent, token, keys] = ["consent", "token", "keys"].map(|path| format!("{}/{path}", self.url));
-        let user = self.refuses_user_info.then(|| format!("{}/user", self.url));
+        let user_info_status = *self.user_info_status.lock().unwrap_or_else(PoisonError::into_inner);
+        let user = user_info_status.map(|_| format!("{}/user", self.url));
         let path = head.split(' ').nth(1).unwrap_or_default();
-        let status = if path == "/user" { "401 Unauthorized" } else { "200 OK" };
+        let status = if path == "/user" { user_info_status.unwrap_or("404 Not Found") } else { "200 OK" };
         let body = match path {
-            "/user" => json!({}),
+            "/user" => json!("a.signed.statement"),
+            "/token" if head.contains("Basic ") && !has_client_secret(&head) => json!({"error": "invalid_client"}),
             "/keys" => {
                 json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(self.key.public_key())}]})
             }

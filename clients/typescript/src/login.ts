@@ -90,7 +90,7 @@ class PageLogin implements Login {
     const query = { return_to: path.length <= RETURN_BYTES_MAX ? path : "/" };
     const { testUsers } = this.#state;
     if (provider !== undefined || !testUsers) {
-      const { url } = await post<{ url: string }>("sign-in", { ...query, ...(provider && { provider }) });
+      const { url } = await oneTabAtATime(() => post<{ url: string }>("sign-in", { ...query, ...(provider && { provider }) }));
       return location.assign(url);
     }
     const name = await chooseTestUser(testUsers);
@@ -147,6 +147,15 @@ async function post<Reply>(path: string, query?: Record<string, string>): Promis
     if (pause === undefined || !(isTemporary(answer) || answer.status === 429)) throw refusal(answer, "sign_in");
     await sleep(pause, undefined);
   }
+}
+
+/**
+ * Each sign-in that begins sets a cookie, and removes the oldest ones that its request had. If many tabs began at once, as when a
+ * browser restores them, their cookies would pile up until proxies refuse every request.
+ */
+async function oneTabAtATime<Reply>(request: () => Promise<Reply>): Promise<Reply> {
+  const locks: LockManager | undefined = globalThis.navigator?.locks;
+  return locks ? await locks.request("telegraft-sign-in", request) : await request();
 }
 
 async function attempt(url: string): Promise<Answer> {

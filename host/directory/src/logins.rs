@@ -2,7 +2,7 @@
 //!
 //! A login's id has the directory's index at the time when the login began, so logins are ordered. A user's record ends
 //! all of the user's logins before some index, and a few single logins. The record with an empty principal applies to
-//! all users of a project.
+//! all users of a project. One with an address in the place of the principal applies to the logins with that address.
 //!
 //! When a user's record is evicted, for its age or for lack of room, the project's record is raised to cover it. So
 //! neither a limit nor a wrong clock revives a login. Backups have none of this, and no restore changes it.

@@ -10,8 +10,10 @@ use telegraft_ports::{Code, Outcome, Rejection, settings, truncate_text};
 use telegraft_proto::{
     Selector,
     internal::{ChangeRules, Rule, RuleKind},
+    v1::Project,
 };
 use telegraft_raft::Index;
+use telegraft_site::credentials::{Credential, MachineSecret, owner};
 
 use crate::{
     audit::AuditEvent,
@@ -34,6 +36,9 @@ pub struct Rules {
     /// Index of the newest entry that may have changed what prefixes give a machine; 0 if no prefix has ever had
     /// settings.
     pub settings_version: Index,
+    /// The secrets of machines that stand for credentials, by the name of their project. They follow from `records`,
+    /// and spare each outgoing call the decoding of all projects.
+    reserved_secrets: OrdMap<String, Arc<[MachineSecret]>>,
 }
 
 /// The key of a rule, also in the directory's file.
@@ -59,7 +64,7 @@ impl Rules {
     /// The rules of a snapshot or a file.
     #[must_use]
     pub fn new(records: Vec<Rule>, settings_version: Index) -> Self {
-        let mut rules = Self { records: OrdMap::new(), settings_version };
+        let mut rules = Self { settings_version, ..Self::default() };
         records.into_iter().for_each(|rule| rules.insert(rule));
         rules
     }
@@ -80,6 +85,31 @@ impl Rules {
     #[must_use]
     pub fn nearest(&self, kind: RuleKind, machine: &str, name: &str) -> Option<&Rule> {
         covering_patterns(machine).rev().find_map(|machines| self.get(kind, &machines, name))
+    }
+
+    /// Finds the secret that has a project's credential. `covers_server` says whether a secret's destination covers the
+    /// credential's server. Without that check, a deployment could send a secret of the machines anywhere.
+    #[must_use]
+    pub fn credential(
+        &self,
+        project: &str,
+        credential: &Credential,
+        covers_server: impl Fn(&str) -> bool,
+    ) -> Option<&Rule> {
+        if let Some(own) = self.get(RuleKind::Secret, &owner(project), &credential.name) {
+            return Some(own);
+        }
+        let MachineSecret { name, machines } = credential.machine_secret.as_ref()?;
+        let mut secrets = machines.iter().filter_map(|machines| self.nearest(RuleKind::Secret, machines, name));
+        secrets.find(|secret| secret.destinations.iter().any(|pattern| covers_server(pattern)))
+    }
+
+    /// Whether a secret of machines stands for a credential of their project, so that no module may use it.
+    #[must_use]
+    pub fn is_reserved_for_hosts(&self, secret: &Rule) -> bool {
+        self.reserved_secrets.values().flat_map(|secrets| secrets.iter()).any(|reserved| {
+            reserved.name == secret.name && reserved.machines.iter().any(|own| Selector(own).overlaps(&secret.machines))
+        })
     }
 
     /// The rules of one kind, by machines and name.
@@ -109,7 +139,16 @@ impl Rules {
         let [encrypted, old_encrypted, project] =
             [&rule.encrypted, &rule.old_encrypted, &rule.project].map(|bytes| Bytes::copy_from_slice(bytes));
         let rule = Rule { encrypted, old_encrypted, project, ..rule };
+        if rule.kind() == RuleKind::Project {
+            self.reserve_secrets_of(&rule);
+        }
         self.records.insert(rule_key(rule.kind(), &rule.machines, &rule.name), Arc::new(rule));
+    }
+
+    fn reserve_secrets_of(&mut self, project_rule: &Rule) {
+        let project = Project::decode(project_rule.project.clone()).unwrap_or_default();
+        let secrets = Credential::of_project(&project).into_iter().filter_map(|credential| credential.machine_secret);
+        self.reserved_secrets.insert(project_rule.name.clone(), secrets.collect());
     }
 
     /// Notes that the entry at `index` gives a machine another name, and with it other settings.
@@ -132,6 +171,9 @@ impl Rules {
                 let message =
                     format!("there is no {kind} {name:?} for exactly {machines}: see `telegraft {kind} list`");
                 return Err(Rejection::module(Code::NotFound, message));
+            }
+            if kind == RuleKind::Project {
+                next.reserved_secrets.remove(name);
             }
         }
         for rule in put {
@@ -222,6 +264,8 @@ pub(crate) fn describe(before: &Rules, change: &ChangeRules) -> AuditEvent {
 
 #[cfg(test)]
 mod tests {
+    use telegraft_proto::v1::{Deployment, FileStorage};
+
     use super::*;
 
     fn put(kind: RuleKind, machines: &str, names: &[&str], value: &str) -> ChangeRules {
@@ -242,6 +286,38 @@ mod tests {
         let secrets =
             ["a/1", "a/12", "c"].map(|machine| &*rules.nearest(RuleKind::Secret, machine, "x").unwrap().machines);
         assert_eq!((secrets, rules.settings_version), (["a/1", "a/*", "*"], 1));
+    }
+
+    #[test]
+    fn a_secret_of_machines_stands_for_a_credential_only_at_its_server_and_only_for_hosts() {
+        let [bucket, endpoint, name] = ["s3://files", "https://a.test", "key"].map(str::to_owned);
+        let files = Some(FileStorage { bucket, endpoint, secret: name.clone(), ..FileStorage::default() });
+        let current = Some(Deployment { files, ..Deployment::default() });
+        let project = Project { name: "shop".into(), machines: vec!["a/*".into()], current, ..Project::default() };
+        let credential = Credential::of_project(&project).remove(0);
+        let destinations = vec!["https://a.test".to_owned()];
+        let kind = RuleKind::Secret.into();
+        let secret = Rule { kind, machines: "a/*".into(), name, destinations, ..Rule::default() };
+        let record = Rule {
+            kind: RuleKind::Project.into(),
+            machines: "*".into(),
+            name: "shop".into(),
+            project: project.encode_to_vec().into(),
+            ..Rule::default()
+        };
+        let mut rules = Rules::new(vec![secret.clone(), record], 0);
+        assert_eq!(rules.credential("shop", &credential, |pattern| pattern == "https://a.test"), Some(&secret));
+        assert_eq!(rules.credential("shop", &credential, |pattern| pattern == "https://b.test"), None);
+        assert!(rules.is_reserved_for_hosts(&secret));
+        assert!(!rules.is_reserved_for_hosts(&Rule { machines: "b".into(), ..secret.clone() }));
+
+        let own = Rule { kind, machines: owner("shop"), name: credential.name.clone(), ..Rule::default() };
+        rules.insert(own.clone());
+        assert_eq!(rules.credential("shop", &credential, |_| true), Some(&own));
+        assert_eq!(rules.nearest(RuleKind::Secret, "a/1", &own.name), None);
+
+        rules.change(1, ChangeRules { remove: vec!["shop".into()], ..put(RuleKind::Project, "*", &[], "") }).unwrap();
+        assert!(!rules.is_reserved_for_hosts(&secret));
     }
 
     #[test]

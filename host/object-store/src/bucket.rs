@@ -460,7 +460,14 @@ impl Bucket {
             let part = part.clone();
             sign_on_blocking_thread(async move { store.put_part(&key, &id, number, part).await })
         };
-        with_retries(self.transfer_retries, put).await.map_err(|error| self.request_error("write", key, &error))
+        // Giving up would lose all earlier parts, so this waits even if a user does. The caller limits that time.
+        with_retries(RetryPolicy::AnyOutage, put).await.map_err(|error| self.request_error("write", key, &error))
+    }
+
+    /// Whether an object is known to exist with this size.
+    pub(crate) async fn has_object(&self, name: &str, bytes: u64) -> bool {
+        let key = self.key(name);
+        with_retries(self.transfer_retries, || self.store.head(&key)).await.is_ok_and(|object| object.size == bytes)
     }
 
     /// Completes a multipart upload, and checks that the object has the size `bytes`. Removes an object of another
@@ -474,7 +481,7 @@ impl Bucket {
         let key = &Path::parse(&upload.key)?;
         let failed = |error| self.request_error("write", key, &error);
         let complete = || self.upload_client().complete_multipart(key, &upload.id, parts.clone());
-        with_retries(self.transfer_retries, complete).await.map_err(failed)?;
+        with_retries(RetryPolicy::AnyOutage, complete).await.map_err(failed)?;
         let stored = with_retries(self.transfer_retries, || self.store.head(key)).await.map_err(failed)?.size;
         if stored != bytes {
             let _ = self.store.delete(key).await;

@@ -91,7 +91,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Adds the last part, makes the file durable, and gives it its name.
+    /// Adds the last part, makes the file durable, and gives it its name. A file of several parts must be the first
+    /// with that name.
     ///
     /// # Errors
     ///
@@ -105,7 +106,11 @@ impl Writer {
         match self.target {
             Target::Folder(draft) => draft.finish(&self.name, &|_| ()).await,
             Target::Bucket(bucket, upload, parts) => {
-                bucket.complete_multipart(&upload.unwrap_or_default(), parts, self.bytes).await?;
+                let completion = bucket.complete_multipart(&upload.unwrap_or_default(), parts, self.bytes).await;
+                // If the answer to a completion was lost, the store no longer knows the upload when it is asked again.
+                if completion.is_err() && !bucket.has_object(&self.name, self.bytes).await {
+                    return completion;
+                }
                 bucket.remove(&self.draft).await
             }
         }

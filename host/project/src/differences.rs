@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use telegraft_directory::{BUILT_IN_ROLES, Grant, has_full_manifest};
 use telegraft_ports::{limit_names::LIMITS, sizes::format_size};
 use telegraft_proto::v1::{Deployment, FileStorage, Manifest, Revision, Route, SignInRules, WantedMachines};
-use telegraft_site::sign_in::allows;
+use telegraft_site::{
+    files::describe_place,
+    sign_in::{allows, issuer_of_ids},
+};
 
 use crate::text::{counted, printable, short_digest};
 
@@ -120,6 +123,9 @@ fn describe_sign_in(rules: Option<&SignInRules>) -> Vec<String> {
     for one in providers {
         let who = if one.allow.iter().any(|all| all == "*") { "ANYONE".to_owned() } else { bracketed_list(&one.allow) };
         lines.push(format!("{who} may sign in with {} ({})", one.name, one.issuer));
+        if !one.former_issuer.is_empty() {
+            lines.push(format!("the users of {} keep their ids from {}", one.name, one.former_issuer));
+        }
     }
     lines
 }
@@ -130,7 +136,7 @@ pub(crate) fn newly_allowed(was: Option<&Deployment>, is: &Deployment) -> Option
     let mut found = Vec::new();
     for new in &is.sign_in.as_ref()?.providers {
         // A pattern also matches the narrower ones.
-        let is_known = |who: &str| known.iter().any(|old| old.issuer == new.issuer && allows(old, who));
+        let is_known = |who: &str| known.iter().any(|old| issuer_of_ids(old) == issuer_of_ids(new) && allows(old, who));
         found.extend(new.allow.iter().filter(|who| !is_known(who)).map(|who| format!("{who} of {}", new.name)));
     }
     (!found.is_empty()).then(|| bracketed_list(&found))
@@ -161,14 +167,12 @@ pub(crate) fn newly_former(was: Option<&FileStorage>, is: &FileStorage) -> Vec<S
 /// Where uploads go, and what becomes of earlier ones.
 fn describe_file_storage(was: Option<&FileStorage>, is: Option<&FileStorage>) -> Vec<String> {
     let Some(is) = is else { return vec!["uploads and links END, and the stored files stay".to_owned()] };
-    let place = |FileStorage { bucket, endpoint, folder, .. }: &FileStorage| {
-        if bucket.is_empty() { format!("the folder {folder}") } else { format!("{bucket} at {endpoint}") }
-    };
+    let place = describe_place(is);
     let [size, quota] = [is.size_max, is.quota].map(|bytes| {
         if bytes >= 1024 && bytes.is_multiple_of(1024) { format_size(bytes) } else { counted(bytes, "byte") }
     });
-    let mut lines = vec![format!("files of up to {size} go to {}, with a quota of {quota}", place(is))];
-    let old = was.map(place).filter(|old| *old != place(is));
+    let mut lines = vec![format!("files of up to {size} go to {place}, with a quota of {quota}")];
+    let old = was.map(describe_place).filter(|old| *old != place);
     lines.extend(old.map(|old| format!("the files in {old} are NOT MOVED: copy them")));
     if let Some(was) = was {
         let closed = was.allow.iter().filter(|old| is.allow.iter().all(|new| new.machines != old.machines));

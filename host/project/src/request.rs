@@ -8,8 +8,8 @@ use telegraft_ports::{Code, settings};
 use telegraft_proto::{
     Selector,
     v1::{
-        DeployProject, DeployedModule, Manifest, Revision, RevisionProgress, WantedMachines, WantedModule,
-        revision::Kind, revision_progress::State,
+        DeployProject, DeployedModule, Deployment, FileStorage, Manifest, Revision, RevisionProgress, WantedMachines,
+        WantedModule, revision::Kind, revision_progress::State,
     },
 };
 
@@ -172,11 +172,22 @@ fn manifest_for_return(origin: &Revision) -> Manifest {
     manifest
 }
 
+/// An `earlier` deployment with the bucket or the folder of `base`, which alone has the files that were uploaded since.
+fn with_storage_of(base: &Revision, mut earlier: Deployment) -> Deployment {
+    if let Some(storage) = &mut earlier.files
+        && let Some(present) = deployment(base).and_then(|present| present.files.clone())
+    {
+        let FileStorage { folder, bucket, endpoint, region, secret, secret_variable, .. } = present;
+        *storage = FileStorage { folder, bucket, endpoint, region, secret, secret_variable, ..storage.clone() };
+    }
+    earlier
+}
+
 /// The manifest of `base`, with the modules, routes and page of `origin`. Machines that `origin` lacks keep their
 /// modules.
 fn manifest_for_rollback(base: &Revision, origin: &Revision) -> Manifest {
-    let mut manifest =
-        Manifest { deployment: deployment(origin).cloned(), ..base.manifest.clone().unwrap_or_default() };
+    let earlier = deployment(origin).cloned().map(|earlier| with_storage_of(base, earlier));
+    let mut manifest = Manifest { deployment: earlier, ..base.manifest.clone().unwrap_or_default() };
     let added = entries(origin).iter().filter(|one| entry(base, &one.machines).is_none());
     manifest
         .machines

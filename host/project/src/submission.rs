@@ -5,6 +5,7 @@ use telegraft_directory::has_full_manifest;
 use telegraft_proto::v1::{
     HiddenValue, Manifest, Revision, hidden_value::Kind as HiddenKind, revision::Kind, revision_progress::State,
 };
+use telegraft_site::files::describe_place;
 
 use crate::{
     differences::{hash_key_of, newly_allowed, newly_former, newly_granted},
@@ -43,6 +44,7 @@ pub fn plan_submission(
     values.retain(|value| plan.steps.iter().any(|step| step_needs_value(step, value)));
     if revision.kind() == Kind::Rollback {
         plan.notes.extend(rollback_notes(revision.origin, history, observed));
+        plan.notes.extend(kept_storage_note(&revision, history));
         plan.obstacles.extend(readmission_obstacle(revision.origin, history, observed));
         plan.obstacles.extend(wider_logins_obstacle(revision.origin, history, observed));
         plan.obstacles.extend(file_loss_obstacle(revision.origin, history, observed));
@@ -202,6 +204,20 @@ fn file_loss_obstacle(number: u64, history: &[Revision], observed: &ObservedClus
         "a rollback would remove the files of the cluster {id}: deploy the earlier sources without it in \
          `former_clusters`, or if it has ended for good, run `telegraft deploy --revision {number}`"
     ))
+}
+
+/// The note of a rollback that leaves the files in another storage than its origin had.
+fn kept_storage_note(rollback: &Revision, history: &[Revision]) -> Option<String> {
+    let origin = history.iter().find(|one| one.number == rollback.origin)?;
+    let earlier = describe_place(deployment(origin)?.files.as_ref()?);
+    let present = describe_place(deployment(rollback)?.files.as_ref()?);
+    (earlier != present).then(|| {
+        format!(
+            "files stay in {present}: to return to {earlier}, copy them there, and run `telegraft deploy \
+             --revision {}`",
+            origin.number
+        )
+    })
 }
 
 /// The notes about what still differs from a revision after a rollback to it.

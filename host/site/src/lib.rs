@@ -14,6 +14,7 @@
 //! | [`page_headers`] | a project's own headers for its files |
 //! | [`sign_in`] | who may sign in, and the ids of such users |
 //! | [`files`] | what is taken from an upload, and how it is served |
+//! | [`credentials`] | under which names a project has the bucket's key and its clients' secrets |
 //! | [`closing`] | the routes and domains that no restore reopens |
 
 #![forbid(unsafe_code)]
@@ -21,6 +22,7 @@
 
 mod attempts;
 pub mod closing;
+pub mod credentials;
 pub mod delivery;
 pub mod files;
 mod id;

@@ -11,6 +11,10 @@ use ring::digest::{SHA256, digest};
 
 use crate::page_headers::Headers;
 
+/// What the ETag of a compressed file ends with. Caddy removes `-gzip` from each `If-None-Match`, because it adds that
+/// ending to what it compresses itself.
+const GZIP_TAG_ENDING: &str = ".gz";
+
 /// The content type of a path, without a charset.
 pub fn content_type(path: &str) -> &'static str {
     let name = path.rsplit('/').next().unwrap_or(path).to_ascii_lowercase();
@@ -61,7 +65,7 @@ impl File {
         let may_compress = range == Ok(None) && accepts(&request.headers, &header::ACCEPT_ENCODING, "gzip");
         let gzip = if may_compress { self.gzip.as_ref() } else { None };
         let plain_tag = tag("");
-        let tag = tag(if gzip.is_some() { "-gzip" } else { "" });
+        let tag = tag(if gzip.is_some() { GZIP_TAG_ENDING } else { "" });
         let mut headers = HeaderMap::new();
         // A client whose `If-Match` names the uncompressed file may get the same file compressed.
         let is_expected = passes_if_match(&request.headers, &tag) || passes_if_match(&request.headers, &plain_tag);

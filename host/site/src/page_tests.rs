@@ -98,6 +98,20 @@ fn a_range_gets_its_bytes_or_the_whole_file() {
 }
 
 #[test]
+fn a_file_is_revalidated_through_proxies_that_change_its_tag() {
+    let page = Page::new(vec![sized("a.txt", 500)]);
+    for encodings in ["identity", "gzip", "gzip, deflate, br, zstd"] {
+        let asked = format!("/a.txt|accept-encoding: {encodings}");
+        let tag = header(&get(&page, &asked).unwrap(), "etag");
+        // Caddy removes the ending of the encoding that it would choose, and nginx weakens a tag.
+        let by_caddy = ["-gzip", "-zstd", "-br"].map(|ending| tag.replace(&format!("{ending}\""), "\""));
+        for sent in by_caddy.into_iter().chain([format!("W/{tag}")]) {
+            assert_eq!(get(&page, &format!("{asked}|if-none-match: {sent}")).unwrap().status(), 304, "{sent}");
+        }
+    }
+}
+
+#[test]
 fn a_download_resumes_only_with_the_same_uncompressed_file() {
     let [old, new] = [500, 501].map(|bytes| Page::new(vec![sized("a.txt", bytes)]));
     let [plain, packed] =

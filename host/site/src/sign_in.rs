@@ -16,12 +16,14 @@ use crate::hex;
 pub const END_URL: &str = "https://sign-in.telegraft.invalid/end";
 /// The issuer that stands for GitHub, which has no OpenID Connect for its users.
 pub const GITHUB: &str = "https://github.com";
+/// What the issuers of Entra's tenants begin with.
+pub const ENTRA: &str = "https://login.microsoftonline.com/";
 /// Maximum life of a login, in days.
 pub const DAYS_MAX: u32 = 90;
 /// A day, in microseconds.
 pub const DAY_US: u64 = 86_400_000_000;
 
-/// Maximum number of providers, grants, claims and scopes.
+/// Maximum number of providers, grants, claims, scopes and parameters.
 const LIST_MAX: usize = 16;
 /// Maximum length of a provider's name, and of its other texts, in bytes.
 const NAME_BYTES_MAX: usize = 32;
@@ -31,6 +33,36 @@ const ID_PREFIX: &str = "sign-in/";
 const ID_BYTES: usize = 16;
 const ALLOW_RULE: &str =
     "`allow` must list who may sign in: \"ada@example.com\", \"*@example.com\", or \"*\" for anyone";
+/// The parameters of an authorization request that a project cannot set. Hosts send them, or would not understand the
+/// answer.
+const RESERVED_PARAMETERS: [&str; 12] = [
+    "client_id",
+    "client_secret",
+    "code_challenge",
+    "code_challenge_method",
+    "nonce",
+    "redirect_uri",
+    "request",
+    "request_uri",
+    "response_mode",
+    "response_type",
+    "scope",
+    "state",
+];
+
+/// The issuer from which the ids of a provider's users are derived. It stays the same when the provider moves.
+#[must_use]
+pub fn issuer_of_ids(provider: &SignInProvider) -> &str {
+    if provider.former_issuer.is_empty() { &provider.issuer } else { &provider.former_issuer }
+}
+
+/// Whether a text can be a user's verified address, which is in lowercase.
+#[must_use]
+pub fn is_address(text: &str) -> bool {
+    let is_plain = |letter: char| !letter.is_ascii_uppercase() && !letter.is_whitespace() && !letter.is_control();
+    let is_part = |part: &str| !part.is_empty() && !part.contains(['*', '@']) && part.chars().all(is_plain);
+    text.len() <= TEXT_BYTES_MAX && text.split_once('@').is_some_and(|(user, domain)| is_part(user) && is_part(domain))
+}
 
 /// The id of an issuer's user. It does not depend on the provider's name, which a project may later give to another
 /// issuer.
@@ -46,7 +78,7 @@ pub fn is_user_id(principal: &str) -> bool {
     digits.len() == 2 * ID_BYTES && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// The name of the secret of a provider's client.
+/// The name by which a manifest and an operator give the secret of a provider's client.
 #[must_use]
 pub fn secret_name(provider: &str) -> String {
     format!("sign-in-{provider}")
@@ -94,12 +126,13 @@ pub fn check(SignInRules { providers, grants, claims, days }: &SignInRules) -> R
 ///
 /// Says what is wrong.
 pub fn check_provider(provider: &SignInProvider) -> Result<(), String> {
-    let SignInProvider { name, issuer, client_id, secret_machines, allow, scopes } = provider;
+    let SignInProvider { name, issuer, client_id, secret_machines, allow, scopes, former_issuer, base_scopes, .. } =
+        provider;
     let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
     if !is_plain || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
         return Err(format!("a provider's name has 1 to {NAME_BYTES_MAX} lowercase letters, digits, '-' or '_'"));
     }
-    let tenant = issuer.strip_prefix("https://login.microsoftonline.com/").and_then(|path| path.split('/').next());
+    let tenant = issuer.strip_prefix(ENTRA).and_then(|path| path.split('/').next());
     if let Some(entry) = allow.iter().find(|one| !is_pattern(one)) {
         return Err(format!("the provider {name}: {entry:.100?} is no address or pattern. {ALLOW_RULE}"));
     }
@@ -113,12 +146,41 @@ pub fn check_provider(provider: &SignInProvider) -> Result<(), String> {
         "`client_id` must be the id that the provider has given the application"
     } else if allow.is_empty() {
         ALLOW_RULE
-    } else if scopes.len() > LIST_MAX || !scopes.iter().all(|one| is_word(one)) {
+    } else if !is_word_list(scopes) {
         "`scopes` must be a short list of single words"
+    } else if !is_word_list(base_scopes) {
+        "`base_scopes` must be a short list of single words"
+    } else if issuer != GITHUB && !base_scopes.is_empty() && base_scopes.iter().all(|scope| scope != "openid") {
+        "`base_scopes` must have \"openid\", without which the provider does not say who has signed in"
+    } else if !former_issuer.is_empty() && (!is_issuer(former_issuer) || issuer == GITHUB || former_issuer == GITHUB) {
+        "`former_issuer` must be the URL that `issuer` had before the provider moved. GitHub has none"
     } else {
-        return Ok(());
+        return check_parameters(&provider.parameters).map_err(|why| format!("the provider {name}: {why}"));
     };
     Err(format!("the provider {name}: {why}"))
+}
+
+fn check_parameters(parameters: &[String]) -> Result<(), String> {
+    if parameters.len() > LIST_MAX {
+        return Err(format!("it has at most {LIST_MAX} `parameters`"));
+    }
+    for parameter in parameters {
+        let (name, value) = parameter.split_once('=').unwrap_or_default();
+        if !is_word(name) || value.len() > TEXT_BYTES_MAX {
+            return Err(format!("each of `parameters` has a name, and a value of at most {TEXT_BYTES_MAX} bytes"));
+        }
+        if RESERVED_PARAMETERS.contains(&name) {
+            return Err(format!("`parameters` cannot have {name}, which hosts decide themselves"));
+        }
+        if name == "prompt" && value.split(' ').any(|word| word == "none") {
+            return Err("with the `prompt` none, no user could enter a password or choose an account".to_owned());
+        }
+    }
+    Ok(())
+}
+
+fn is_word_list(words: &[String]) -> bool {
+    words.len() <= LIST_MAX && words.iter().all(|word| is_word(word))
 }
 
 fn is_word(text: &str) -> bool {
@@ -151,6 +213,14 @@ mod tests {
             assert!(!allows(&provider, other), "{other}");
         }
         assert!(allows(&SignInProvider { allow: vec!["*".into()], ..provider }, ""));
+    }
+
+    #[test]
+    fn an_address_is_no_pattern_and_no_id() {
+        assert!(is_address("ada@a.test") && is_address("zoë@a.test"));
+        for other in ["", "*", "*@a.test", "ada", "ada@", "a@b@c", "Ada@a.test", "a b@a.test", "sign-in/00"] {
+            assert!(!is_address(other), "{other}");
+        }
     }
 
     #[test]

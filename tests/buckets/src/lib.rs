@@ -192,7 +192,8 @@ async fn answer(
     if request.uri().query().is_some_and(|query| query.contains("partNumber")) {
         let _ = accepts_parts.wait_for(|accepts| *accepts).await;
     }
-    let loses_answer = outage == Some(Outage::LosingAnswers) && !request.method().is_safe();
+    let loses_all_answers = outage == Some(Outage::LosingAnswers) && !request.method().is_safe();
+    let loses_answer = loses_all_answers || lock(&rules).loses_answer(&request);
     let response = hyper::service::Service::call(&service, request).await.map_err(|error| anyhow!("{error:?}"))?;
     ensure!(!loses_answer, "the answer is lost");
     Ok(response)

@@ -40,6 +40,8 @@ pub struct Rules {
     pub cold_names: BTreeSet<String>,
     /// Requests whose lines have this text get no answer.
     pub ignored: Option<String>,
+    /// The next POST whose line has this text takes effect, but its connection is closed instead of an answer.
+    pub lost_post: Option<&'static str>,
     /// How the server fails now.
     pub outage: Option<Outage>,
     /// The time that each request waits before the server looks at it.
@@ -74,6 +76,11 @@ impl Rules {
 
     pub(crate) fn ignores<B>(&self, request: &Request<B>) -> bool {
         self.ignored.as_deref().is_some_and(|text| format!("{} {}", request.method(), request.uri()).contains(text))
+    }
+
+    pub(crate) fn loses_answer<B>(&mut self, request: &Request<B>) -> bool {
+        let is_post = request.method() == Method::POST;
+        self.lost_post.take_if(|text| is_post && request.uri().to_string().contains(*text)).is_some()
     }
 
     pub(crate) fn judge<B>(&mut self, request: &Request<B>) -> Option<Refusal> {

@@ -264,8 +264,11 @@ async fn an_operator_deletes_a_file_whose_row_is_gone_and_sees_what_keeps_its_by
     papers.goes(&orphan, "docs").await?;
     expect(papers.get(1, &kept, &[]).await?, 200, "kept")?;
 
-    papers.run("secret remove bucket --machine docs").await?;
-    papers.until_status_says("none of its machines has the secret").await?;
+    for secret in papers.run("secret list").await?["secrets"].as_array().context("no secrets")? {
+        let [name, machines] = ["name", "machines"].map(|key| secret[key].as_str().unwrap_or_default());
+        papers.run(&format!("secret remove {name} --machine {machines}")).await?;
+    }
+    papers.until_status_says("lacks the key of its bucket").await?;
     ensure!(papers.run("status").await.is_err(), "a storage that cannot be used does not fail `status`");
     papers.hosts.cluster.passed()
 }

@@ -3,6 +3,7 @@
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Duration};
 
+use ::http::StatusCode;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use telegraft_buckets::Server;
@@ -13,7 +14,7 @@ use telegraft_tests::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::access::closed::{ADMIN, Closed, refused};
@@ -73,6 +74,11 @@ impl Papers {
     }
 
     pub async fn start_on(hosts: u64) -> Result<Self> {
+        Self::start_with(hosts, "").await
+    }
+
+    /// `tables` has further settings of the hosts.
+    async fn start_with(hosts: u64, tables: &str) -> Result<Self> {
         let server = Server::start("files", SECRET).await?;
         let backups = tempfile::tempdir()?;
         let url = format!("http://{}", server.address());
@@ -80,7 +86,7 @@ impl Papers {
         let key = "ab".repeat(32);
         let secret = format!("telegraft:{SECRET}");
         let settings = format!(
-            "[secrets]\nkey_file = \"FOLDER/key\"\n[backups]\nfolder = \"{}\"\ninterval = \"1s\"\nkept = 100",
+            "[secrets]\nkey_file = \"FOLDER/key\"\n[backups]\nfolder = \"{}\"\ninterval = \"1s\"\nkept = 100\n{tables}",
             backups.path().display()
         );
         let files = [("telegraft.toml", project.as_str()), ("key", key.as_str()), ("secret", secret.as_str())];
@@ -375,5 +381,53 @@ async fn a_download_from_a_silent_bucket_fails_before_a_proxy_gives_up_on_the_ho
     ensure!(status.stdout.contains("has not answered") || status.stderr.contains("has not answered"), "{status:?}");
     papers.server.rules().ignored = None;
     expect(papers.get(1, &file, &[]).await?, 200, "late")?;
+    papers.hosts.cluster.passed()
+}
+
+/// Sends the head of an upload of so many bytes.
+async fn begin_upload(papers: &Papers, bytes: usize) -> Result<TcpStream> {
+    let mut stream = TcpStream::connect(papers.address(1)?).await?;
+    stream.set_nodelay(true)?;
+    let head = format!("{UPLOAD} HTTP/1.1\r\nhost: papers.test\r\nauthorization: Bearer {ADMIN}\r\nconnection: close");
+    stream.write_all(format!("{head}\r\ncontent-length: {bytes}\r\n\r\n").as_bytes()).await?;
+    Ok(stream)
+}
+
+async fn answer_of(mut stream: TcpStream) -> Result<String> {
+    let mut answer = String::new();
+    timeout(PATIENCE, stream.read_to_string(&mut answer)).await.context("the host is silent")??;
+    Ok(answer)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_may_be_slow_but_not_silent() -> Result<()> {
+    const BYTES: usize = 50;
+    let papers = Papers::start_with(1, "[overload]\ntransfer_time = \"4s\"").await?;
+    for (sent_bytes, expected) in [(BYTES, "\"size\":50"), (1, "has taken too long")] {
+        let mut stream = begin_upload(&papers, BYTES).await?;
+        // The whole file takes longer than `transfer_time`.
+        for _ in 0..sent_bytes {
+            sleep(Duration::from_millis(100)).await;
+            stream.write_all(b"x").await?;
+        }
+        let answer = answer_of(stream).await?;
+        ensure!(answer.contains(expected), "{answer}");
+    }
+    papers.hosts.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upload_in_parts_outlasts_throttling_and_a_lost_answer_to_its_completion() -> Result<()> {
+    let papers = Papers::start_on(1).await?;
+    let large = format!("{}end", "x".repeat(PART_BYTES));
+    // More refusals than a request for a small file would accept.
+    papers.server.rules().refuse("partNumber=2", 7, StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
+    papers.server.rules().lost_post = Some("uploadId");
+    let mut stream = begin_upload(&papers, large.len()).await?;
+    stream.write_all(large.as_bytes()).await?;
+    let answer = answer_of(stream).await?;
+    ensure!(answer.contains(LARGE_SHA256), "{answer}");
+    ensure!(papers.server.rules().refused("SlowDown") == 7, "the bucket has not throttled");
+    ensure!(papers.server.rules().lost_post.is_none() && !papers.has(".part"));
     papers.hosts.cluster.passed()
 }

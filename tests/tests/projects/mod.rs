@@ -1,5 +1,7 @@
 //! Whole-cluster tests of projects: `deploy`, `dev`, routes and pages.
 
+mod accounts;
+mod bucket_moves;
 mod deferrals;
 mod deploys;
 mod dev;
@@ -23,6 +25,7 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 use telegraft_fixtures::inbox;
 use telegraft_tests::{
+    command::{Ran, shell},
     http::{self, Page},
     polling::{PATIENCE, until},
 };
@@ -89,6 +92,18 @@ fallback = "index.html"
 [environments.staging.machines.front]
 settings.greeting = "careful"
 "#;
+
+/// Deploys the project in a cluster's folder, with one environment variable such as `KEY=value`.
+async fn deploy_with(hosts: &Closed, variable: &str, flags: &str) -> Result<Ran> {
+    let line = format!("export '{variable}'; telegraft deploy . --token-file admin.token {flags}");
+    shell(hosts.cluster.client(1)?, &hosts.file(""), &line).await
+}
+
+/// Fails unless a command has succeeded, and has printed this text.
+fn succeeded(ran: &Ran, text: &str) -> Result<()> {
+    ensure!(ran.code == 0 && (ran.stdout.contains(text) || ran.stderr.contains(text)), "expected {text:?}: {ran:?}");
+    Ok(())
+}
 
 /// A cluster that requires access, and the project in its folder.
 struct Desk(Closed);

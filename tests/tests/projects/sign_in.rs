@@ -120,12 +120,12 @@ impl Office {
             ("azp", json!("other"), "another client"),
             ("iss", json!("other"), "`iss`"),
             ("exp", json!(1_000), "expired"),
-            ("name", json!("a".repeat(5_000)), "fewer `claims`"),
         ] {
             let mut claims = user("ada");
             claims[claim] = value;
             let page = browser.sign_in([host; 2], &self.provider, claims).await?;
-            ensure!(page.status == 403 && page.body.contains(why) && browser.cookies.is_empty(), "{page:?}");
+            ensure!(page.status == 403 && page.body.contains(why), "{page:?}");
+            assert_eq!(browser.cookies, ["__Host-telegraft-choose-account=yes"]);
         }
         for (right, wrong, why) in [
             ("code=", "error=access_denied&error_description=%3Cb%3E&x=", "access_denied. &lt;b>"),
@@ -197,7 +197,7 @@ impl Office {
         until_ended(&laptop, self.hosts[2]).await?;
         assert_eq!(phone.session(host).await?["user"]["id"], id);
 
-        refused(&self.desk.0.run(1, ADMIN, "token revoke bob@work.test --logins-of desk").await?, &["by the id"])?;
+        refused(&self.desk.0.run(1, ADMIN, "token revoke bob --logins-of desk").await?, &["by the id"])?;
         self.desk.run(&format!("token revoke {id} --logins-of desk")).await?;
         until_ended(&phone, self.hosts[1]).await?;
 
@@ -264,9 +264,10 @@ async fn a_login_works_on_any_host_until_it_is_ended_and_no_restore_revives_it()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_user_whom_the_id_token_allows_signs_in_although_user_info_is_refused() -> Result<()> {
+async fn a_user_whom_the_id_token_allows_signs_in_without_optional_claims() -> Result<()> {
     let desk = Desk::start(1).await?;
-    let provider = Provider::refusing_user_info("127.0.0.1:0").await?;
+    let provider = Provider::start("127.0.0.1:0").await?;
+    provider.break_user_info("401 Unauthorized");
     let (project, _) = PROJECT.split_once("providers.").context("no provider")?;
     let line = provider.toml("work").replace("'*'", "'*@work.test'");
     fs::write(desk.0.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
@@ -278,10 +279,22 @@ async fn a_user_whom_the_id_token_allows_signs_in_although_user_info_is_refused(
 
     let page = browser.sign_in([host; 2], &provider, json!({"sub": "bob"})).await?;
     ensure!(page.status == 403 && page.body.contains("UserInfo endpoint"), "{page:?}");
-    // Her ID token lacks the claim `name`.
-    let page = browser.sign_in([host; 2], &provider, user("ada")).await?;
-    ensure!(page.status == 303, "{page:?}");
-    assert_eq!(browser.session(host).await?["user"]["claims"], json!({"email": "ada@work.test"}));
+    let mut with_long_name = user("ada");
+    with_long_name["name"] = "a".repeat(5_000).into();
+    // Her other ID tokens lack the claim `name`.
+    for (status, claims) in [
+        ("401 Unauthorized", user("ada")),
+        ("429 Too Many Requests", user("ada")),
+        ("200 OK", user("ada")),
+        ("200 OK", with_long_name),
+        ("503 Service Unavailable", user("ada")),
+    ] {
+        provider.break_user_info(status);
+        let page = browser.sign_in([host; 2], &provider, claims).await?;
+        ensure!(page.status == 303, "{status}: {page:?}");
+        assert_eq!(browser.session(host).await?["user"]["claims"], json!({"email": "ada@work.test"}));
+    }
+    ensure!(!desk.run("status").await?.to_string().contains("sign-ins fail"));
     desk.0.cluster.passed()
 }
 
@@ -295,6 +308,10 @@ async fn status_names_a_provider_that_is_down_but_not_one_that_refuses_a_code() 
     let line = format!("providers.work = {{ issuer = 'http://{address}', client_id = 'public', allow = ['*'] }}");
     fs::write(desk.0.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
     fs::write(desk.0.file("telegraft.toml"), format!("{project}{line}"))?;
+    refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["sign-ins with work", "--skip-probes"])?;
+    desk.deploy("--skip-probes").await?;
+    // A deployment that leaves the provider alone does not depend on it.
+    desk.edit(b'B')?;
     desk.deploy("").await?;
     until("sign-in", PATIENCE, async || Browser::new("desk.test").session(host).await).await?;
 

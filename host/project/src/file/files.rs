@@ -41,7 +41,7 @@ impl ProjectFile {
         Ok(all)
     }
 
-    /// Checks `[files]`, and that the secret of its bucket exists and may be sent to the bucket's endpoint.
+    /// Checks `[files]`, and that a `secret` which it names exists and may be sent to the bucket's endpoint.
     pub(super) fn check_files(&self) -> Result<(), FileError> {
         let methods = self.upload_methods(|_, _| Ok("a.A/B".to_owned()))?;
         let Some((keys, storage)) = self.files.as_ref().zip(self.file_storage(&methods, self.is_for_dev)?) else {
@@ -49,7 +49,7 @@ impl ProjectFile {
         };
         files::check(&storage, &self.machine_names()).map_err(|why| self.error(keys.span(), why))?;
         let FileStorage { bucket, secret, endpoint, .. } = &storage;
-        if bucket.is_empty() {
+        if bucket.is_empty() || secret.is_empty() {
             return Ok(());
         }
         let mut secrets = self.machines.values().flat_map(|machines| &machines.secrets);
@@ -123,6 +123,7 @@ impl ProjectFile {
         let region = keys.region.as_deref().unwrap_or("us-east-1").to_owned();
         let endpoint = keys.endpoint.clone().unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
         let [bucket, endpoint] = [&keys.bucket, &endpoint].map(|url| url.trim_end_matches('/').to_owned());
-        Ok(FileStorage { bucket, endpoint, region, secret: keys.secret.clone(), ..storage })
+        let secret_variable = keys.secret_variable.clone().unwrap_or_default();
+        Ok(FileStorage { bucket, endpoint, region, secret: keys.secret.clone(), secret_variable, ..storage })
     }
 }

@@ -134,11 +134,14 @@ pub struct SignIn {
 #[serde(deny_unknown_fields, default)]
 pub struct Provider {
     pub issuer: String,
+    pub former_issuer: String,
     pub client_id: String,
     /// The variable with the client's secret.
     pub secret_variable: Option<String>,
     pub allow: Vec<String>,
     pub scopes: Vec<String>,
+    pub base_scopes: Option<Vec<String>>,
+    pub parameters: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -154,6 +157,9 @@ pub struct Files {
     pub bucket: String,
     pub endpoint: Option<String>,
     pub region: Option<String>,
+    /// The variable with the bucket's key.
+    pub secret_variable: Option<String>,
+    /// The older way: the name of a secret of the machines.
     pub secret: String,
     pub former_clusters: Vec<String>,
 }

@@ -1,6 +1,6 @@
 //! Converts a project's file to what a deployment submits. The manifest never contains a *hidden value*, which is the
-//! value of a secret, or the whole URL or the secret of a webhook: those travel separately. `telegraft dev` uses no
-//! secret and no webhook of production, unless `[environments.dev]` names it.
+//! value of a secret, the bucket's key, or the whole URL or the secret of a webhook: those travel separately.
+//! `telegraft dev` uses no secret and no webhook of production, unless `[environments.dev]` names it.
 
 use std::collections::BTreeMap;
 
@@ -77,6 +77,9 @@ impl ProjectFile {
         let roles =
             self.roles.iter().map(|(name, all)| WantedRole { name: name.get_ref().clone(), permissions: all.clone() });
         let files = self.file_storage(&built.upload_methods, for_dev)?;
+        if let Some(storage) = &files {
+            collector.bucket_key(&storage.secret_variable);
+        }
         let deployment = Deployment { sign_in: collector.sign_in(&mut machines)?, files, ..self.deployment(built)? };
         let manifest = Manifest { machines, roles: roles.collect(), deployment: Some(deployment) };
         Ok(DeploymentInput { manifest, values: collector.values, left_out: collector.left_out })
@@ -186,6 +189,18 @@ impl HiddenValueCollector<'_> {
             }
         }
         Ok(Some(rules))
+    }
+
+    /// Adds the bucket's key to the hidden values, if `[files]` names a `variable` for it.
+    fn bucket_key(&mut self, variable: &str) {
+        if variable.is_empty() {
+            return;
+        }
+        if self.for_dev && !self.file.dev_has(&["files", "secret_variable"]) {
+            let note = format!("dev does not read {variable}, unless [environments.dev.files] has `secret_variable`");
+            return self.left_out.push(note);
+        }
+        self.add_hidden_value(Kind::BucketKey, "", "", self.read_variable(Some(variable)));
     }
 
     /// Whether the deployment uses a key that may be meant for production. `path` is the key's path below `machines`.

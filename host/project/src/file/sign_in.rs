@@ -24,13 +24,17 @@ pub(crate) fn check_sign_in(rules: &SignInRules, machines: &[String]) -> Result<
 }
 
 impl ProjectFile {
-    /// The rules of sign-in, with all providers. Every secret belongs to some machines, so the providers' client
-    /// secrets are stored with the first entry of `[machines]`.
+    /// The rules of sign-in, with all providers. A manifest lists the providers' client secrets with the first
+    /// entry of `[machines]`, because hosts below feature level 13 store them there.
     pub(super) fn sign_in_rules(&self) -> Result<Option<SignInRules>, FileError> {
         let Some(keys) = &self.sign_in else { return Ok(None) };
         let machines = self.machine_names();
         let mut providers = Vec::new();
         for (name, one) in &keys.providers {
+            if one.base_scopes.as_ref().is_some_and(Vec::is_empty) {
+                let why = format!("the provider {name}: `base_scopes` needs a scope, such as \"openid\"");
+                return Err(self.error(name.span(), why));
+            }
             let provider = SignInProvider {
                 name: name.get_ref().clone(),
                 issuer: one.issuer.clone(),
@@ -38,6 +42,9 @@ impl ProjectFile {
                 secret_machines: one.secret_variable.as_ref().and(machines.first()).cloned().unwrap_or_default(),
                 allow: one.allow.iter().map(|pattern| pattern.to_ascii_lowercase()).collect(),
                 scopes: one.scopes.clone(),
+                former_issuer: one.former_issuer.clone(),
+                base_scopes: one.base_scopes.clone().unwrap_or_default(),
+                parameters: one.parameters.iter().map(|(name, value)| format!("{name}={value}")).collect(),
             };
             sign_in::check_provider(&provider).map_err(|why| self.error(name.span(), why))?;
             providers.push(provider);

@@ -123,6 +123,11 @@ fn mistakes_in_sign_in_are_refused() {
         ("id.test/a", "login.microsoftonline.com/common/v2.0", "one tenant"),
         ("*@A.test", "*a.test", "who may sign in"),
         ("grants", "days = 91\ngrants", "`days`"),
+        ("allow", "former_issuer = 'id.test', allow", "`former_issuer`"),
+        ("allow", "base_scopes = ['email'], allow", "must have \"openid\""),
+        ("allow", "base_scopes = [], allow", "needs a scope"),
+        ("allow", "parameters.response_mode = 'form_post', allow", "cannot have response_mode"),
+        ("allow", "parameters.prompt = 'none', allow", "`prompt` none"),
     ] {
         let error = file(&SIGN_IN.replace(right, wrong), None).err().unwrap();
         assert!(error.why.contains(why), "{error}");
@@ -185,6 +190,19 @@ fn dev_has_a_folder_in_place_of_the_bucket_and_needs_no_secret_for_it() {
     for (old, new, why) in [("'pay'", "'other'", "the secret other"), ("{ shop", "{ till", "uploads to till")] {
         assert!(file(&files.replace(old, new), None).is_err_and(|error| error.why.contains(why)), "{why}");
     }
+}
+
+#[test]
+fn the_key_of_a_bucket_is_no_secret_of_the_machines_and_dev_reads_only_its_own() {
+    let files = "[files]\nallow.shop = 'MayUpload'\nbucket = 's3://shop'\nsecret_variable = 'KEY'\n";
+    let live = wanted(files, false);
+    assert!(values(&live).contains(&"$KEY"));
+    assert_eq!(live.manifest.machines, wanted("", false).manifest.machines);
+    let own_bucket = format!("{files}[environments.dev.files]\nbucket = 's3://own'\n");
+    for text in [files, own_bucket.as_str()] {
+        assert!(!values(&wanted(text, true)).contains(&"$KEY"), "{text}");
+    }
+    assert!(values(&wanted(&format!("{own_bucket}secret_variable = 'OWN'"), true)).contains(&"$OWN"));
 }
 
 #[test]

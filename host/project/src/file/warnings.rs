@@ -36,6 +36,8 @@ impl ProjectFile {
         }
         if let Some(files) = &self.files {
             warnings.extend(self.unit_warnings(files.get_ref()));
+            let why = variable_warning("secret_variable", files.get_ref().secret_variable.as_deref());
+            warnings.extend(why.map(|why| self.error(files.span(), format!("[files]: {why}"))));
         }
         warnings
     }

@@ -275,12 +275,17 @@ impl Cluster {
         put("sign_in.claims", &sign_in.claims.join(","));
         put("sign_in.days", &sign_in.days.to_string());
         for one in sign_in.providers {
+            for (key, value) in one.parameters.iter().filter_map(|parameter| parameter.split_once('=')) {
+                put(&format!("sign_in.providers.{}.parameters.{key}", one.name), value);
+            }
             for (key, value) in [
                 ("issuer", one.issuer),
                 ("client_id", one.client_id),
                 ("secret_variable", one.secret_machines),
                 ("allow", one.allow.join(",")),
                 ("scopes", one.scopes.join(",")),
+                ("base_scopes", one.base_scopes.join(",")),
+                ("former_issuer", one.former_issuer),
             ] {
                 put(&format!("sign_in.providers.{}.{key}", one.name), &value);
             }
@@ -308,7 +313,7 @@ impl Cluster {
     }
 }
 
-fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, String); 11] {
+fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, String); 12] {
     let storage = storage.clone();
     let days = |ms: u64| format!("{}d", ms / 86_400_000);
     [
@@ -316,6 +321,7 @@ fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, 
         ("bucket", storage.bucket),
         ("endpoint", storage.endpoint),
         ("secret", storage.secret),
+        ("secret_variable", storage.secret_variable),
         ("region", storage.region),
         ("folder", storage.folder),
         ("size_max", storage.size_max.to_string()),

@@ -181,7 +181,8 @@ impl History {
         let Some(target) = origin.map(|place| &self.model[place]) else {
             return assert!(matches!(draft(&asked, &self.stored), Err(DraftError::NoTarget(_))), "there is no target");
         };
-        let wanted = if asked.rollback { target.code() } else { target.wanted.clone() };
+        let wanted =
+            if asked.rollback { model::wanted_by_rollback(target, &self.model) } else { target.wanted.clone() };
         let new = Revision { kind, is_live: target.is_live, origin, wanted, is_done: false };
         self.submit(&mut asked, new);
     }

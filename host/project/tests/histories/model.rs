@@ -114,6 +114,21 @@ pub fn rollback_target(history: &[Revision]) -> Option<usize> {
     history[other + 1..].iter().all(|one| !one.is_done || one.kind != Kind::Rollback).then_some(other)
 }
 
+/// What a rollback to `target` asks for. Files stay where the last finished revision has them.
+pub fn wanted_by_rollback(target: &Revision, history: &[Revision]) -> Facts {
+    const BUCKET: &str = "- serves files.bucket";
+    let mut wanted = target.code();
+    let present = &history.iter().rfind(|one| one.is_done).unwrap().wanted;
+    if wanted.contains_key(BUCKET) && present.contains_key(BUCKET) {
+        for name in ["bucket", "endpoint", "region", "secret", "secret_variable"] {
+            let key = format!("- serves files.{name}");
+            wanted.remove(&key);
+            wanted.extend(present.get(&key).map(|value| (key, value.clone())));
+        }
+    }
+    wanted
+}
+
 /// A revision that is submitted to a cluster.
 pub struct Attempt<'a> {
     pub new: &'a Revision,
@@ -174,8 +189,8 @@ impl Attempt<'_> {
             if self.new.kind == Kind::Rollback
                 && let Some(provider) = key.strip_suffix(".allow")
             {
-                let issuer = format!("{provider}.issuer");
-                let is_allowed = self.before.get(&issuer) == self.new.wanted.get(&issuer).map(String::as_str)
+                let is_allowed = issuer_of_ids(&self.before.facts, provider)
+                    == issuer_of_ids(&self.new.wanted, provider)
                     && self.before.get(key).is_some_and(|has| has == "*" || has == wanted.as_str());
                 // No operator can remove this obstacle.
                 obstacles.extend((!is_allowed).then(|| (key.clone(), Some(BROKEN.to_owned()))));
@@ -263,6 +278,10 @@ impl Attempt<'_> {
         }
         (state.facts, spared)
     }
+}
+
+fn issuer_of_ids<'f>(facts: &'f Facts, provider: &str) -> Option<&'f String> {
+    facts.get(&format!("{provider}.former_issuer")).or_else(|| facts.get(&format!("{provider}.issuer")))
 }
 
 /// Whether logins gain by a key's change.

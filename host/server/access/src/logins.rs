@@ -17,7 +17,7 @@ use telegraft_server_member::host::{
     confirmations::{Confirmations, ConfirmedDirectory, unconfirmed},
     state::HostState,
 };
-use telegraft_site::sign_in::{DAY_US, allows, is_within};
+use telegraft_site::sign_in::{DAY_US, allows, is_within, issuer_of_ids};
 
 use crate::credentials::{Authenticator, LOGIN_PROOF, now_us};
 
@@ -123,7 +123,7 @@ impl Logins {
         } else if !rules
             .providers
             .iter()
-            .any(|one| one.name == login.provider && one.issuer == login.issuer && allows(one, &login.email))
+            .any(|one| one.name == login.provider && issuer_of_ids(one) == login.issuer && allows(one, &login.email))
         {
             return Err(refuse("the project no longer allows this user"));
         }

@@ -14,16 +14,23 @@ use telegraft_proto::{
     internal::{ChangeRules, Rule, RuleKind},
     v1::{
         CancelRevision, DeployEvent, DeployPlan, DeployProject, Deployment, GetDrift, ListProjects, ListRevisions,
-        PagePart, Project, ProjectList, Revision, RevisionList, UploadedPage, projects_server::Projects,
+        PagePart, Project, ProjectList, Revision, RevisionList, SignInProvider, UploadedPage,
+        projects_server::Projects,
     },
 };
 use telegraft_reconciler::ClusterApi;
 use telegraft_server_base::{admission::memory::Account, refusal::Refusal};
 use telegraft_server_cluster::activations::changes::{repair_stored_module, store_in_directory};
-use telegraft_server_deployments::{OwnApi, cancellation, reports, submission::Submission};
+use telegraft_server_deployments::{
+    OwnApi, cancellation,
+    probes::{Prober, ProjectSetup},
+    reports,
+    submission::Submission,
+};
+use telegraft_server_files::StorageProbe;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_transport::listen::Remote;
-use telegraft_site::{check_domain, delivery, files, page, page_headers::Headers, route, sign_in};
+use telegraft_site::{check_domain, credentials, delivery, files, page, page_headers::Headers, route, sign_in};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -109,10 +116,16 @@ impl Projects for Service {
             let tell = |progress| _ = events.try_send(Ok(DeployEvent { progress, plan: None }));
             let deployments = &*service.features.deployments;
             let machines = &*service.machines;
-            let plan =
-                Submission { deployments, machines, requester, check_record: check_project, report_progress: &tell }
-                    .run(request)
-                    .await;
+            let plan = Submission {
+                deployments,
+                machines,
+                requester,
+                check_record: check_project,
+                prober: &service,
+                report_progress: &tell,
+            }
+            .run(request)
+            .await;
             let last = plan.map(|plan| DeployEvent { progress: String::new(), plan: Some(plan) });
             let _ = events.send(last.map_err(Status::from)).await;
         };
@@ -135,6 +148,24 @@ impl Projects for Service {
         Ok(Response::new(
             reports::drift(&self.features.deployments, &self.machines, &requester, &request.project).await?,
         ))
+    }
+}
+
+#[tonic::async_trait]
+impl Prober for Service {
+    async fn try_provider(
+        &self,
+        provider: &SignInProvider,
+        secret: Option<String>,
+        domain: &str,
+    ) -> anyhow::Result<()> {
+        self.features.sign_in.probe(provider, secret, domain).await
+    }
+
+    async fn try_storage(&self, served: &Project, wanted: ProjectSetup<'_>, may_write: bool) -> anyhow::Result<()> {
+        let files = &*self.features.files;
+        let host = &*self.host;
+        StorageProbe { files, host, rules: wanted.rules, served, wanted: wanted.project, may_write }.run().await
     }
 }
 
@@ -179,6 +210,11 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     let has_retry_match = project.current.iter().chain(&project.previous).any(delivery::sets_retry_match);
     if has_retry_match && !host.directory.current().supports(ClusterFeature::RetryMatch) {
         return Err("`retry_match` needs all hosts to run this version: finish the upgrade first".to_owned());
+    }
+    if let Some(key) = project.current.iter().chain(&project.previous).find_map(credentials::key_of_level_13)
+        && !host.directory.current().supports(ClusterFeature::ProjectCredentials)
+    {
+        return Err(format!("{key} needs all hosts to run this version: finish the upgrade first"));
     }
     let Some(Deployment { domains, routes, page, values, headers, .. }) = &project.current else { return Ok(()) };
     if let Some(rules) = project.current.as_ref().and_then(|served| served.sign_in.as_ref()) {

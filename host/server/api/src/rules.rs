@@ -13,6 +13,7 @@ use telegraft_proto::{
 };
 use telegraft_server_calls::rules;
 use telegraft_server_cluster::machines::settings;
+use telegraft_server_deployments::credentials::secrets_to_set;
 use tonic::{Request, Response, Status};
 
 use crate::service::Service;
@@ -82,7 +83,13 @@ impl Destinations for Service {
 impl Secrets for Service {
     async fn set(&self, request: Request<NewSecret>) -> Result<Response<Secret>, Status> {
         let (requester, request) = self.split_request(request);
-        Ok(Response::new(rules::set_secret(&self.machines, &self.features.calls.keys, &requester, request).await?))
+        let state = self.machines.directory.current_state(requester.deadline()).await?;
+        let mut first = None;
+        for request in secrets_to_set(&state, request) {
+            let secret = rules::set_secret(&self.machines, &self.features.calls.keys, &requester, request).await?;
+            first.get_or_insert(secret);
+        }
+        Ok(Response::new(first.unwrap_or_default()))
     }
 
     async fn remove(&self, request: Request<RemoveSecret>) -> Result<Response<RemovedSecret>, Status> {

@@ -18,5 +18,5 @@ pub use self::{
     download::FileDownload,
     link::{FileId, Link, PATH},
     offer::{UploadRequest, detect_type},
-    storage::{check, is_name},
+    storage::{check, describe_place, is_name},
 };

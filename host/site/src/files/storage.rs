@@ -48,7 +48,16 @@ pub fn check(storage: &FileStorage, machines: &[String]) -> Result<(), String> {
     let server = storage.endpoint.strip_prefix("https://").or_else(|| storage.endpoint.strip_prefix("http://"));
     let is_server = |server: &str| is_name(&server.replace(['[', ':', ']'], ""));
     require(server.is_some_and(is_server), "`endpoint` is https://HOST or http://HOST:PORT, without a user or a path")?;
-    require(!storage.secret.is_empty(), "a bucket needs `secret`: the name of the secret with its credentials")
+    require(
+        !storage.secret_variable.is_empty() || !storage.secret.is_empty(),
+        "a bucket needs `secret_variable`: the name of the environment variable with its key",
+    )
+}
+
+/// Where a storage has its objects, for people. Two storages with the same text have the same objects.
+#[must_use]
+pub fn describe_place(FileStorage { bucket, endpoint, folder, .. }: &FileStorage) -> String {
+    if bucket.is_empty() { format!("the folder {folder}") } else { format!("{bucket} at {endpoint}") }
 }
 
 fn require(holds: bool, rule: &str) -> Result<(), String> {

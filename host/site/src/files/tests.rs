@@ -88,7 +88,7 @@ fn a_project_names_no_path_and_no_bucket_without_a_secret() {
     for (bad, key) in [
         (in_folder(".."), "`folder`"),
         (in_folder("/srv"), "`folder`"),
-        (FileStorage { secret: String::new(), ..good.clone() }, "`secret`"),
+        (FileStorage { secret: String::new(), ..good.clone() }, "`secret_variable`"),
         (FileStorage { endpoint: "https://a:b@c.example".to_owned(), ..good.clone() }, "`endpoint`"),
         (FileStorage { keep_deleted_ms: 0, ..good.clone() }, "`keep_deleted`"),
     ] {

@@ -60,7 +60,8 @@ pub fn normalize(request: &mut DeployProject) -> Result<(), String> {
 }
 
 /// Adds an obstacle for each step that the directory would refuse. `given` are the hidden values of the request.
-pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenValue]) {
+/// `state` is a copy of the directory, and gets the steps.
+pub fn rehearse(plan: &mut Plan, state: &mut State, keys: &Keys, given: &[HiddenValue]) {
     plan.obstacles.extend(state.conflict_of(&plan.record).filter(|why| !plan.obstacles.contains(why)));
     for step @ Step { target, text, change, .. } in &plan.steps {
         // This also covers a machine that exists, such as the empty `main`, which a continued restore would then keep.
@@ -70,7 +71,7 @@ pub fn rehearse(plan: &mut Plan, mut state: State, keys: &Keys, given: &[HiddenV
             }
             continue;
         }
-        let tried = directory_command_for(step, &state, keys, given)
+        let tried = directory_command_for(step, state, keys, given)
             .and_then(|body| body.map_or(Ok(()), |body| state.try_command(body).map_err(Refusal::rejected)));
         let Err(why) = tried.map_err(|refusal| refusal.full_message()) else { continue };
         plan.obstacles.push(match change {

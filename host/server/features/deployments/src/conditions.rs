@@ -10,11 +10,11 @@ use telegraft_directory::State;
 use telegraft_project::{list_names, machines_left_behind};
 use telegraft_proto::{
     internal::RuleKind,
-    v1::{RevisionProgress, SignInProvider, SignInRules, revision_progress::State as RevisionState},
+    v1::{RevisionProgress, SignInRules, revision_progress::State as RevisionState},
 };
 use telegraft_server_access::logins::NO_KEY;
 use telegraft_server_outside::keys::Keys;
-use telegraft_site::sign_in::secret_name;
+use telegraft_site::credentials::{Credential, owner};
 
 /// The conditions of the projects whose newest revision waits, has failed, or has not reached all machines.
 pub fn of_revisions(state: &State) -> Vec<Condition> {
@@ -87,7 +87,7 @@ pub fn of_sign_in(state: &State, keys: &Keys) -> Vec<Condition> {
     let mut conditions = Vec::new();
     for project in state.projects() {
         let rules = project.current.as_ref().and_then(|deployment| deployment.sign_in.as_ref());
-        if let Some(why) = rules.and_then(|rules| sign_in_obstacle(state, keys, rules)) {
+        if let Some(why) = rules.and_then(|rules| sign_in_obstacle(state, keys, &project.name, rules)) {
             let message = format!("users cannot sign in to the project {}: {why}", project.name);
             conditions.push(Condition::new(&SIGN_IN_UNUSABLE, Subject::Project(project.name), message));
         }
@@ -95,16 +95,20 @@ pub fn of_sign_in(state: &State, keys: &Keys) -> Vec<Condition> {
     conditions
 }
 
-fn sign_in_obstacle(state: &State, keys: &Keys, rules: &SignInRules) -> Option<String> {
+fn sign_in_obstacle(state: &State, keys: &Keys, project: &str, rules: &SignInRules) -> Option<String> {
     if keys.first_id().is_none() {
         return Some(NO_KEY.to_owned());
     }
-    let lacks_secret = |provider: &&SignInProvider| {
-        let name = secret_name(&provider.name);
-        let secrets = state.rules_for_operators(RuleKind::Secret, Some(&provider.secret_machines));
-        !provider.secret_machines.is_empty()
-            && !secrets.iter().any(|secret| secret.name == name && keys.has_key(&secret.key_id))
+    let has_secret = |machines: &str, name: &str| {
+        let secrets = state.rules_for_operators(RuleKind::Secret, Some(machines));
+        secrets.iter().any(|secret| secret.name == name && keys.has_key(&secret.key_id))
     };
-    let provider = rules.providers.iter().find(lacks_secret)?;
-    Some(format!("this host lacks the secret {}, or its key", secret_name(&provider.name)))
+    let is_usable = |credential: &Credential| {
+        let mut of_machines = credential.machine_secret.iter();
+        has_secret(&owner(project), &credential.name)
+            || of_machines.any(|secret| secret.machines.iter().any(|machines| has_secret(machines, &secret.name)))
+    };
+    let missing =
+        rules.providers.iter().filter_map(Credential::of_provider).find(|credential| !is_usable(credential))?;
+    Some(format!("this host lacks {}, or its key", missing.purpose))
 }

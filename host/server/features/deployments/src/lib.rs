@@ -7,6 +7,8 @@
 //! | `own_api` | the calls that this host makes to itself |
 //! | `hidden_values` | the hashes of hidden values, and how these reach the driver |
 //! | `checks` | what would refuse a step, before the first one is made |
+//! | `credentials` | how the bucket's key and the secrets of sign-in are stored |
+//! | `probes` | which providers and storages a deployment tries first |
 //! | `uploads` | that the files of a new revision outlast its checks |
 //! | `submission` | the way from a request to a stored revision, and its permissions |
 //! | `driver` | the controller of the running revisions |
@@ -21,9 +23,11 @@ pub mod cancellation;
 mod catching_up;
 mod checks;
 mod conditions;
+pub mod credentials;
 mod driver;
 mod hidden_values;
 mod own_api;
+pub mod probes;
 pub mod reports;
 pub mod submission;
 mod uploads;

@@ -5,22 +5,27 @@
 use prost::Message as _;
 use telegraft_directory::{ClusterFeature, Permission, State};
 use telegraft_ports::Rejection;
-use telegraft_project::{Change, ObservedCluster, Plan, PlannedRevision, draft, machines_of, plan_submission};
+use telegraft_project::{
+    Change, ObservedCluster, Plan, PlannedRevision, draft, identity_obstacle, machines_of, plan_submission,
+};
 use telegraft_proto::{
     Selector,
     internal::{AccessKind, SubmitRevision, directory_command::Body},
-    v1::{DeployPlan, DeployProject, HiddenValue, Project, Revision, SetTemplate, StartRollout},
+    v1::{DeployPlan, DeployProject, HiddenValue, Project, Revision, SetTemplate, StartRollout, WantedSecret},
 };
 use telegraft_reconciler::Observation;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{activations::cluster, machines::Machines, requester::Requester};
 use telegraft_server_member::{calling::refusals, host::state::HostState};
+use telegraft_server_outside::keys::Keys;
 use tokio::task::block_in_place;
 
 use crate::{
     checks,
+    credentials::{self, CredentialChange, CredentialPlanner},
     hidden_values::{Hasher, for_reply, is_of_secret, seal},
     own_api::Deployments,
+    probes::{Prober, Probes, ProjectSetup},
     uploads,
 };
 
@@ -41,8 +46,26 @@ pub struct Submission<'a> {
     pub requester: Requester<'a>,
     /// Says why the API would refuse a project's record.
     pub check_record: fn(&HostState, &Project) -> Result<(), String>,
+    /// Tries providers and storages.
+    pub prober: &'a dyn Prober,
     /// Reports to the client what is being checked now.
     pub report_progress: &'a (dyn Fn(String) + Sync),
+}
+
+/// What the checks of a request have found.
+struct CheckResult {
+    planned: PlannedRevision,
+    /// These are made before the revision is stored.
+    credentials: Vec<CredentialChange>,
+}
+
+/// What the checks of sign-in and files begin with.
+struct Rehearsal<'r> {
+    keys: &'r Keys,
+    /// The secrets that were taken out of the manifest; `None` if credentials stay secrets of the machines.
+    declarations: Option<Vec<WantedSecret>>,
+    /// A copy of the directory, after the plan's steps.
+    state: State,
 }
 
 /// A note for each route that allows larger bodies than this host takes.
@@ -67,6 +90,9 @@ impl Submission<'_> {
         }
         if !request.defer.is_empty() {
             self.requester.require_feature(ClusterFeature::Deferrals, "deferred machines").await?;
+        }
+        if request.replace_credentials {
+            self.requester.require_feature(ClusterFeature::ProjectCredentials, "credentials of projects").await?;
         }
         if let Err(obstacle) = block_in_place(|| checks::normalize(&mut request)) {
             return Ok(stopped_by(obstacle));
@@ -103,13 +129,15 @@ impl Submission<'_> {
         request: &DeployProject,
         mut drafted: Revision,
         history: &[Revision],
-    ) -> Result<PlannedRevision, Refusal> {
+    ) -> Result<CheckResult, Refusal> {
         let host = self.requester.host;
         let api = self.deployments.api(self.requester.who.clone())?.deferring(drafted.deferred.clone());
         self.check_permissions(&drafted)?;
         if request.manifest.is_some() {
             self.describe_modules(&mut drafted, history).await?;
         }
+        let owns_credentials = credentials::belong_to_project(&host.directory.current(), &request.project);
+        let declarations = owns_credentials.then(|| credentials::take_declarations(&mut drafted));
         let has_values = !request.values.is_empty();
         let keys = if has_values { self.deployments.keys.fresh().await? } else { self.deployments.keys.current() };
         let hasher = Hasher::new(keys.clone(), &request.project, request.manifest.is_none().then_some(&drafted));
@@ -122,15 +150,17 @@ impl Submission<'_> {
                 return Err(refusals::from_status(first_failure));
             }
             let plan = unreachable_plan(&observation);
-            return Ok(PlannedRevision { revision: drafted, plan, values: Vec::new(), is_new: false });
+            let planned = PlannedRevision { revision: drafted, plan, values: Vec::new(), is_new: false };
+            return Ok(CheckResult { planned, credentials: Vec::new() });
         }
         let observed = hasher.add_hashes(observation.observed, host, &drafted);
+        let mut state = State::clone(&host.directory.current());
         let mut derived = block_in_place(|| {
             let mut derived = plan_submission(drafted, history, &observed, &request.values, &|kind, value| {
                 hasher.hash(kind, value.as_bytes())
             });
             let plan = &mut derived.plan;
-            checks::rehearse(plan, State::clone(&host.directory.current()), &keys, &request.values);
+            checks::rehearse(plan, &mut state, &keys, &request.values);
             // The record is largest when it is published.
             let Project { machines, owned, .. } = plan.claim.clone();
             plan.obstacles.extend((self.check_record)(host, &Project { machines, owned, ..plan.record.clone() }).err());
@@ -143,14 +173,68 @@ impl Submission<'_> {
         });
         self.check_prefixes(&derived.plan).await?;
         let PlannedRevision { plan, revision, .. } = &mut derived;
-        let tried = tokio::select! {
+        let rehearsal = Rehearsal { keys: &keys, declarations, state };
+        let slow_checks = async {
+            let credentials = Box::pin(self.check_sign_in_and_files(request, plan, rehearsal)).await?;
+            api.run_trials(plan, self.report_progress).await.map_err(|status| refusals::from_status(&status))?;
+            Ok::<_, Refusal>(credentials)
+        };
+        let credentials = tokio::select! {
             biased;
-            tried = api.run_trials(plan, self.report_progress) => tried,
+            credentials = slow_checks => credentials?,
             never = uploads::keep_uploads_alive(&self.requester, revision) => match never {},
         };
-        tried.map_err(|status| refusals::from_status(&status))?;
         derived.plan.evaluate_trials(request);
-        Ok(derived)
+        Ok(CheckResult { planned: derived, credentials })
+    }
+
+    /// Adds the obstacles that keep users from losing their ids, their sign-in or their files. Returns the credentials
+    /// that are to be stored.
+    async fn check_sign_in_and_files(
+        &self,
+        request: &DeployProject,
+        plan: &mut Plan,
+        rehearsal: Rehearsal<'_>,
+    ) -> Result<Vec<CredentialChange>, Refusal> {
+        let wanted = &plan.record;
+        if !wanted.current.as_ref().is_some_and(|new| new.sign_in.is_some() || new.files.is_some()) {
+            return Ok(Vec::new());
+        }
+        let Rehearsal { keys, declarations, mut state } = rehearsal;
+        let host = self.requester.host;
+        let directory = host.confirmations.recent().await?;
+        let served = &directory.project(&request.project).unwrap_or_default();
+        if !request.allow_new_identities && !request.for_dev {
+            plan.obstacles.extend(identity_obstacle(served.current.as_ref(), wanted.current.as_ref()));
+        }
+        let mut changes = Vec::new();
+        if let Some(declarations) = &declarations {
+            let rules = &directory.rules;
+            let now_us = host.clock.now_us();
+            let planned = CredentialPlanner { request, declarations, served, wanted, rules, keys, now_us }.plan();
+            plan.notes.extend(planned.notes);
+            plan.obstacles.extend(planned.obstacles);
+            changes = planned.changes;
+        }
+        for CredentialChange { step, command } in &changes {
+            if let Err(rejection) = state.try_command(Body::ChangeRules(command.clone())) {
+                plan.obstacles.push(format!("cannot {}: {}", step.text, rejection.message()));
+            }
+        }
+        // `telegraft dev` must start without a network.
+        if plan.obstacles.is_empty() && !request.skip_probes && !request.for_dev {
+            let (_, rules) = state.confirmed_records(directory.confirmation);
+            let probes = Probes {
+                prober: self.prober,
+                keys,
+                served: ProjectSetup { project: served, rules: &directory.rules },
+                wanted: ProjectSetup { project: wanted, rules: &rules },
+                is_dry_run: request.dry_run,
+                report_progress: self.report_progress,
+            };
+            plan.obstacles.extend(probes.run().await);
+        }
+        Ok(changes)
     }
 
     /// Refuses an author who may not change the modules and the machines that the revision names.
@@ -222,11 +306,17 @@ impl Submission<'_> {
     }
 
     /// Has the directory store the revision, unless the plan has obstacles, nothing has changed, or this is a dry run.
-    async fn store(&self, request: DeployProject, derived: PlannedRevision) -> Result<DeployPlan, Refusal> {
-        let PlannedRevision { mut revision, plan, mut values, is_new } = derived;
-        let shown = plan.to_api();
+    async fn store(&self, request: DeployProject, checked: CheckResult) -> Result<DeployPlan, Refusal> {
+        let PlannedRevision { mut revision, plan, mut values, is_new } = checked.planned;
+        let mut shown = plan.to_api();
+        shown.steps = checked.credentials.iter().map(|change| change.step.clone()).chain(shown.steps).collect();
         if !plan.obstacles.is_empty() {
             return Ok(shown);
+        }
+        if !request.dry_run {
+            for change in checked.credentials {
+                self.requester.change_rules(change.command).await?;
+            }
         }
         if is_new && !request.dry_run {
             let now_us = self.requester.host.clock.now_us();

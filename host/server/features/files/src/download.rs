@@ -87,7 +87,7 @@ pub async fn answer(
     let memory =
         files.reserve_memory(StorageOperation::Download, &record.name, remaining_bytes.min(BUFFER_BYTES)).await?;
     let failed = |error: anyhow::Error| files.record_failure(&project.name, StorageOperation::Download, &error);
-    let location = storage::open(files, host, directory, project).await.map_err(failed)?;
+    let location = storage::open(files, host, &directory.rules, project).await.map_err(failed)?;
     let chunks = open_object(&location, &row, range).await.map_err(failed)?;
     files.clear_failure(&project.name, StorageOperation::Download);
     let sending = DownloadStream {

@@ -26,7 +26,7 @@ pub enum TransferError {
     /// The body ended early.
     #[error("the upload broke off: send the file again")]
     BrokeOff,
-    /// The body came too slowly.
+    /// The body has stalled, or has not arrived within `attach_within`.
     #[error("the upload has taken too long: send the file again")]
     TooSlow,
     /// Has the quota and its used part, in bytes.

@@ -12,6 +12,7 @@
 //! | `claims`, `leases` | which objects restored machines need of their originals; how long that counts |
 //! | `removal`, `waiting` | when an object may go; why the others stay |
 //! | `folders` | which changes of hosts would strand a folder of files |
+//! | `probe` | how a deployment tries a storage |
 //! | `projects` | which projects have files |
 //! | `rounds` | the controllers that record claims and remove objects |
 //! | `storage_checks` | the controller that finds a storage which this host cannot use |
@@ -25,6 +26,7 @@ mod error;
 mod folders;
 mod leases;
 mod links;
+mod probe;
 mod projects;
 mod removal;
 mod rounds;
@@ -51,6 +53,7 @@ use telegraft_server_cluster::machines::{
 pub use self::{
     error::TransferError,
     folders::{check_join, check_removal},
+    probe::StorageProbe,
     state::Files,
     storage::check_host,
 };

@@ -210,7 +210,7 @@ impl Rounds {
     ) -> Result<RemovalRound<'r>> {
         let host = &self.directory.host;
         let confirmed = host.confirmations.recent().await?;
-        let root = storage::open(&self.files, host, &confirmed, project).await?;
+        let root = storage::open(&self.files, host, &confirmed.rules, project).await?;
         // A clock that is ahead of the other hosts' must not shorten `keep_deleted`.
         let own_us = host.clock.now_us();
         let now_us = own_us.saturating_add_signed(host.clock.offset_us(host.clock.origin(own_us)).saturating_neg());

@@ -1,5 +1,4 @@
-//! A project's bucket or folder. A bucket is reached like any server that a module calls, with a secret that is bound
-//! to it.
+//! A project's bucket or folder. Hosts reach a bucket with the project's key for it, which no module can use.
 //!
 //! | name | what |
 //! |---|---|
@@ -8,6 +7,7 @@
 //! | `PROJECT/_claims/ORIGIN-CLAIMANT` | the ids of the origin's files that a restored machine needs: sorted, 16 bytes each, big-endian |
 //! | `PROJECT/_leases/CLUSTER-TIME` | empty. The claims of this cluster's machines expire at this microsecond |
 //! | `PROJECT/_borrowed/OTHER` | empty. Machines of the project have had claims in the project `OTHER` |
+//! | `PROJECT/_probe` | empty. A deployment writes and removes it, to try the bucket |
 //! | `PROJECT/_dropped/ORIGIN-TIME` | empty. Since this microsecond, neither the machine nor a backup of it has been seen |
 
 use std::{fs, path::PathBuf, time::Duration};
@@ -15,18 +15,19 @@ use std::{fs, path::PathBuf, time::Duration};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use futures::TryStreamExt as _;
 use telegraft_config::settings::TEST_USERS_FILE;
+use telegraft_directory::Rules;
 use telegraft_object_store::{
     BucketAccess, Location,
     streams::{self, Writer},
 };
 use telegraft_ports::anchor;
-use telegraft_proto::{
-    internal::RuleKind,
-    v1::{FileStorage, Project},
+use telegraft_proto::v1::{FileStorage, Project};
+use telegraft_server_member::host::state::HostState;
+use telegraft_server_outside::{addresses::Reach, client::Url, destinations::Pattern, keys::missing_key_message};
+use telegraft_site::{
+    credentials::Credential,
+    files::{check, is_name},
 };
-use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
-use telegraft_server_outside::{addresses::Reach, client::Url, guarded::Guard};
-use telegraft_site::files::{check, is_name};
 use tokio::{task::block_in_place, time::timeout};
 
 use crate::state::Files;
@@ -99,43 +100,31 @@ pub struct Unusable(anyhow::Error);
 /// How this host reaches a storage.
 pub enum Route<'p> {
     Folder(PathBuf),
-    Bucket { storage: &'p FileStorage, url: Url, reach: Reach, credentials: String },
+    Bucket { storage: &'p FileStorage, url: Url, credentials: String },
 }
 
 /// Finds the way to a project's storage from the settings alone.
-pub fn resolve<'p>(
-    files: &Files,
-    host: &HostState,
-    directory: &ConfirmedDirectory,
-    project: &'p Project,
-) -> Result<Route<'p>> {
+pub fn resolve<'p>(files: &Files, host: &HostState, rules: &Rules, project: &'p Project) -> Result<Route<'p>> {
     let storage = storage_of(project).context("it has no [files]")?;
     check(storage, &project.machines).map_err(|why| anyhow!(why))?;
     ensure!(is_name(&project.name), "its name cannot be that of a folder");
-    if storage.bucket.is_empty() {
+    let Some(credential) = Credential::of_bucket(storage, &project.machines) else {
         return Ok(Route::Folder(shared_files_root(host).context(ONE_HOST)?.join(&storage.folder)));
-    }
+    };
     let url = Url::parse(&storage.endpoint)?;
-    let keys = files.keys.current();
-    let rules = &directory.rules;
-    let owner = project.machines.iter().find(|one| rules.nearest(RuleKind::Secret, one, &storage.secret).is_some());
-    let machine = owner.with_context(|| format!("none of its machines has the secret {:?}", storage.secret))?;
-    let guard = Guard { machine, rules, keys: &keys, allows_loopback: host.live_settings().destinations.loopback };
-    let (reach, credentials) = guard.for_signing(&url, &storage.secret)?;
-    Ok(Route::Bucket { storage, url, reach, credentials })
+    let secret = rules.credential(&project.name, &credential, |pattern| Pattern::split(pattern).matches(&url));
+    let secret = secret.context("the cluster lacks the key of its bucket: set the key's variable, and deploy again")?;
+    let credentials = files.keys.current().decrypt(secret).with_context(|| missing_key_message(secret))?;
+    Ok(Route::Bucket { storage, url, credentials })
 }
 
 /// The storage of a project. Sends no request.
-pub async fn open(
-    files: &Files,
-    host: &HostState,
-    directory: &ConfirmedDirectory,
-    project: &Project,
-) -> Result<Location> {
-    match resolve(files, host, directory, project).map_err(Unusable)? {
+pub async fn open(files: &Files, host: &HostState, rules: &Rules, project: &Project) -> Result<Location> {
+    match resolve(files, host, rules, project).map_err(Unusable)? {
         Route::Folder(folder) => Ok(Location::Folder(folder)),
-        Route::Bucket { storage, url, reach, credentials } => {
-            let client = files.client.pool_for(&url, reach).await?;
+        Route::Bucket { storage, url, credentials } => {
+            // An admin of the cluster has chosen the endpoint, which may be in a private network.
+            let client = files.client.pool_for(&url, Reach::Everything).await?;
             let access = BucketAccess {
                 endpoint: &storage.endpoint,
                 region: &storage.region,

@@ -46,7 +46,7 @@ impl Controller for StorageChecks {
         let Ok(directory) = self.host.confirmations.recent().await else { return Ok(Next::Postponed(RETRY_PAUSE_MAX)) };
         let Some(project) = directory.project(&key.project) else { return Ok(Next::AtNextScan) };
         ensure!(self.files.keys.current().first_id().is_some(), NO_KEY);
-        storage::resolve(&self.files, &self.host, &directory, &project).context("uploads and links fail")?;
+        storage::resolve(&self.files, &self.host, &directory.rules, &project).context("uploads and links fail")?;
         Ok(Next::AtNextScan)
     }
 }

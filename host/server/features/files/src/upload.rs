@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::ensure;
+use anyhow::{anyhow, ensure};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use ring::digest::{Context, SHA256};
@@ -37,9 +37,11 @@ use crate::{
 
 /// How long the rest of a refused body is read.
 const LINGER_TIME: Duration = Duration::from_secs(10);
-/// A body of up to this size arrives within [`LINGER_TIME`] even at the lowest rate of a transfer, so its sender sees
-/// any refusal, and need not ask for the quota beforehand.
+/// A body of up to this size arrives within [`LINGER_TIME`] on all but the slowest links, so its sender sees any
+/// refusal, and need not ask for the quota beforehand.
 const DRAINED_BYTES_MAX: u64 = 512 << 10;
+/// Time limit for joining the parts of a file. Amazon says that this can take several minutes.
+const COMPLETION_TIMEOUT: Duration = Duration::from_mins(8);
 
 /// The body of an upload.
 pub struct UploadBody {
@@ -61,19 +63,31 @@ impl UploadBody {
         spawn_request_task(timeout(LINGER_TIME, async move { while let Some(Ok(_)) = body.frame().await {} }));
     }
 
-    /// Exactly so many more bytes; `None` if the body breaks off.
-    async fn read_part(&mut self, bytes: usize) -> Option<Vec<u8>> {
+    /// Exactly so many more bytes, at any rate. Fails if none arrives for `silence_max`.
+    async fn read_part(&mut self, bytes: usize, silence_max: Duration) -> Result<Vec<u8>, TransferError> {
         let mut part = Vec::with_capacity(bytes);
         while part.len() < bytes {
             if self.rest.is_empty() {
                 // This thread also carries consensus, and looks at its sockets only now and then while a task is ready.
                 yield_now().await;
-                self.rest = self.body.frame().await?.ok()?.into_data().ok()?;
+                self.rest = timeout(silence_max, self.next_bytes()).await.map_err(|_| TransferError::TooSlow)??;
             }
             let taken = self.rest.len().min(bytes - part.len());
             part.extend_from_slice(&self.rest.split_to(taken));
         }
-        Some(part)
+        Ok(part)
+    }
+
+    /// Waits for at least one byte, so that empty frames do not count as progress.
+    async fn next_bytes(&mut self) -> Result<Bytes, TransferError> {
+        loop {
+            let frame = self.body.frame().await.and_then(Result::ok);
+            let data = frame.and_then(|frame| frame.into_data().ok()).ok_or(TransferError::BrokeOff)?;
+            if !data.is_empty() {
+                return Ok(data);
+            }
+            yield_now().await;
+        }
     }
 }
 
@@ -137,7 +151,7 @@ impl Upload {
         let origin = host.origin(self.record.group);
         let place =
             self.open().await.map_err(|error| self.record_failure(&error))?.within(&self.project.name).within(&origin);
-        let time = (host.ports.bounds.transfer_time(size) + 2 * STEP_TIMEOUT).min(self.attach_within());
+        let time = self.attach_within();
         let reserve = ReserveFile {
             id: id.clone(),
             name: self.offer.name.clone(),
@@ -169,7 +183,7 @@ impl Upload {
         let host = &self.machines.host;
         ensure!(self.files.keys.current().first_id().is_some(), NO_KEY);
         let directory = host.confirmations.recent().await?;
-        storage::open(&self.files, host, &directory, &self.project).await
+        storage::open(&self.files, host, &directory.rules, &self.project).await
     }
 
     /// Passes the body on to the storage part by part, and hashes it. Returns the change that commits the file.
@@ -183,15 +197,14 @@ impl Upload {
         let failed = |error: anyhow::Error| self.record_failure(&error);
         let mut writer =
             with_step_timeout(Writer::begin(place, id, &format!("{id}{DRAFT_SUFFIX}"))).await.map_err(failed)?;
+        let silence_max = self.machines.host.ports.bounds.transfer_time(0);
         let mut remaining_bytes = size;
         let mut hash = Context::new(&SHA256);
         let mut content_type = String::new();
         let last = loop {
             with_step_timeout(self.check_space(place, remaining_bytes)).await.map_err(failed)?;
             let bytes = remaining_bytes.min(PART_BYTES);
-            let time = self.machines.host.ports.bounds.transfer_time(bytes);
-            let part = timeout(time, body.read_part(bytes as usize)).await.map_err(|_| TransferError::TooSlow)?;
-            let mut part = part.ok_or(TransferError::BrokeOff)?;
+            let mut part = body.read_part(bytes as usize, silence_max).await?;
             if remaining_bytes == size {
                 content_type = detect_type(&self.offer.content_type, &part).to_owned();
             }
@@ -206,7 +219,9 @@ impl Upload {
             }
             with_step_timeout(writer.add(part)).await.map_err(failed)?;
         };
-        with_step_timeout(writer.finish(last)).await.map_err(failed)?;
+        let time = if size > PART_BYTES { COMPLETION_TIMEOUT } else { STEP_TIMEOUT };
+        let completion = timeout(time, writer.finish(last)).await;
+        completion.unwrap_or_else(|_| Err(anyhow!("the storage has not answered for {time:?}"))).map_err(failed)?;
         let digest =
             Digest::try_from(hash.finish().as_ref()).map_err(|_| Refusal::defect("a digest has another size"))?;
         let lasts_us = micros(self.attach_within());

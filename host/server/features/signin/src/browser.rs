@@ -11,6 +11,9 @@ use telegraft_server_outside::{
 
 /// The name of a login's cookie, after the prefix of all.
 pub(crate) const LOGIN_COOKIE: &str = "login";
+/// The name of the cookie which says that this browser's user was refused or has signed out, and has not signed in
+/// since.
+pub(crate) const CHOICE_COOKIE: &str = "choose-account";
 /// Maximum length of the path to which a user returns, in bytes. It must fit into a cookie.
 const PATH_BYTES_MAX: usize = 1024;
 

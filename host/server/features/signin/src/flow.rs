@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http::{Response, request::Parts};
 use serde::{Deserialize, Serialize};
 use telegraft_ports::Digest;
-use telegraft_proto::v1::SignInProvider;
+use telegraft_proto::{internal::LoginId, v1::SignInProvider};
 use telegraft_server_access::{credentials::now_us, logins::NO_KEY};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_outside::keys::Keys;
@@ -21,6 +21,8 @@ const LIFETIME_S: u64 = 30 * 60;
 /// Maximum size of the cookies of earlier flows, in bytes. Abandoned ones would pile up until proxies refuse all
 /// requests.
 const EARLIER_BYTES_MAX: usize = 2 << 10;
+/// Maximum number of cookies that are decrypted to find a browser's oldest flow.
+const EXAMINED_FLOWS_MAX: usize = 8;
 
 /// What the callback must know of a sign-in. It travels in an encrypted cookie.
 #[derive(Serialize, Deserialize)]
@@ -33,6 +35,9 @@ pub struct Flow {
     pub verifier: String,
     origin: String,
     expires_us: u64,
+    /// The index and the random number of an id for the login. Hosts of 0.5.0 write none.
+    #[serde(default)]
+    login_id: Option<[u64; 2]>,
 }
 
 fn purpose(project: &str, state: &str) -> String {
@@ -50,16 +55,35 @@ impl Flow {
             verifier: URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()),
             origin,
             expires_us: now_us().saturating_add(LIFETIME_S * 1_000_000),
+            login_id: None,
         }
+    }
+
+    /// Gives the flow an id for its login. `index` is one that the directory has reached.
+    pub fn with_login_id(self, index: u64) -> Self {
+        Self { login_id: Some([index, rand::random()]), ..self }
+    }
+
+    /// The id of the oldest flow that a browser has. It is the same for the callbacks of all tabs, even if they are
+    /// under way at once, and so cannot see each other's logins.
+    pub fn oldest_login_id(head: &Parts, keys: &Keys, project: &str) -> Option<LoginId> {
+        let states = cookies(head).filter_map(|(name, _)| name.strip_prefix(COOKIE_PREFIX));
+        let mut flows =
+            states.take(EXAMINED_FLOWS_MAX).filter_map(|state| Self::from_cookie(head, keys, project, state));
+        let [index, random] = flows.find_map(|flow| flow.login_id)?;
+        Some(LoginId { index, random })
+    }
+
+    /// The flow with this `state`, unless it has expired.
+    fn from_cookie(head: &Parts, keys: &Keys, project: &str, state: &str) -> Option<Self> {
+        let bytes = keys.reveal(&purpose(project, state), cookie(head, &format!("{COOKIE_PREFIX}{state}"))?)?;
+        serde_json::from_slice::<Self>(&bytes).ok().filter(|flow| now_us() < flow.expires_us)
     }
 
     /// The flow that a callback belongs to, if this browser has begun it with that provider (RFC 9700, 4.4.2.2 and
     /// 4.7.1).
     pub fn from_callback(head: &Parts, keys: &Keys, project: &str) -> Option<Self> {
-        let state = parameter(head, "state")?;
-        let bytes = keys.reveal(&purpose(project, &state), cookie(head, &format!("{COOKIE_PREFIX}{state}"))?)?;
-        let flow: Self = serde_json::from_slice(&bytes).ok()?;
-        (now_us() < flow.expires_us && head.uri.path() == flow.path()).then_some(flow)
+        Self::from_cookie(head, keys, project, &parameter(head, "state")?).filter(|flow| head.uri.path() == flow.path())
     }
 
     fn path(&self) -> String {

@@ -5,14 +5,16 @@ use serde_json::Value;
 use telegraft_config::settings::UrlProtection;
 use telegraft_proto::v1::SignInProvider;
 use telegraft_server_outside::client::Url;
-use telegraft_site::sign_in::GITHUB;
+use telegraft_site::sign_in::{ENTRA, GITHUB};
 
 use crate::flow::Flow;
 
 pub(crate) const GOOGLE: &str = "https://accounts.google.com";
-/// What the issuers of Entra's tenants begin with.
-const ENTRA: &str = "https://login.microsoftonline.com/";
 const GITHUB_USER: &str = "https://api.github.com/user";
+/// The `prompt` that lists a user's accounts. Many providers ignore or refuse it.
+const SELECT_ACCOUNT: &str = "select_account";
+/// The `prompt` that asks for a name and a password again. All providers must know it (OpenID Connect Core, 15.1).
+const LOGIN: &str = "login";
 
 /// How a provider is asked.
 pub struct Endpoints {
@@ -28,11 +30,21 @@ pub struct Endpoints {
     iss: String,
     /// Whether it has announced that all its answers have that parameter.
     always_sends_iss: bool,
+    /// Whether it has announced that it knows [`SELECT_ACCOUNT`].
+    lists_accounts: bool,
 }
 
 /// Whether a provider is known to take the secret in the body, and to let a user choose among accounts.
 fn is_known_provider(issuer: &str) -> bool {
     issuer == GOOGLE || issuer == GITHUB || issuer.starts_with(ENTRA)
+}
+
+/// The parameter `scope` of an authorization request.
+fn requested_scopes(provider: &SignInProvider) -> String {
+    let usual: &[&str] = if provider.issuer == GITHUB { &["user:email"] } else { &["openid", "email", "profile"] };
+    let mut scopes = if provider.base_scopes.is_empty() { usual.to_vec() } else { Vec::new() };
+    scopes.extend(provider.base_scopes.iter().chain(&provider.scopes).map(String::as_str));
+    scopes.join(" ")
 }
 
 impl Endpoints {
@@ -48,6 +60,7 @@ impl Endpoints {
             posts_secret: true,
             iss: oauth,
             always_sends_iss: false,
+            lists_accounts: true,
         })
     }
 
@@ -67,6 +80,7 @@ impl Endpoints {
             url.with_context(|| format!("its `{name}` must be an https URL without a password"))
         };
         let methods = configuration["token_endpoint_auth_methods_supported"].as_array();
+        let prompts = configuration["prompt_values_supported"].as_array();
         let always_sends_iss =
             configuration["authorization_response_iss_parameter_supported"].as_bool().unwrap_or(false);
         Ok(Self {
@@ -78,25 +92,38 @@ impl Endpoints {
                 || methods.is_some_and(|all| !all.contains(&Value::from("client_secret_basic"))),
             iss: issuer.to_owned(),
             always_sends_iss,
+            lists_accounts: prompts.is_some_and(|all| all.contains(&Value::from(SELECT_ACCOUNT))),
         })
     }
 
-    /// Where the browser goes to sign in.
-    pub(crate) fn authorization_url(&self, provider: &SignInProvider, flow: &Flow) -> Url {
-        let usual = if provider.issuer == GITHUB { "user:email" } else { "openid email profile" };
+    /// Where the browser goes to sign in. With `offers_choice`, the provider must not just send its session's account.
+    pub(crate) fn authorization_url(&self, provider: &SignInProvider, flow: &Flow, offers_choice: bool) -> Url {
         let mut url = self.authorization.clone();
         url.query_pairs_mut()
             .append_pair("response_type", "code")
             .append_pair("client_id", &provider.client_id)
             .append_pair("redirect_uri", &flow.redirect_uri())
-            .append_pair("scope", format!("{usual} {}", provider.scopes.join(" ")).trim_end())
+            .append_pair("scope", &requested_scopes(provider))
             .append_pair("state", &flow.state)
             .append_pair("nonce", &flow.nonce)
             .append_pair("code_challenge", &flow.challenge())
             .append_pair("code_challenge_method", "S256");
-        if is_known_provider(&provider.issuer) {
-            // Otherwise a user whose account is not allowed would get the same one again.
-            url.query_pairs_mut().append_pair("prompt", "select_account");
+        let mut prompts = Vec::new();
+        for (name, value) in provider.parameters.iter().filter_map(|parameter| parameter.split_once('=')) {
+            if name == "prompt" {
+                prompts.extend(value.split_whitespace());
+            } else {
+                url.query_pairs_mut().append_pair(name, value);
+            }
+        }
+        let is_known = is_known_provider(&provider.issuer);
+        let needs_choice = offers_choice || (is_known && prompts.is_empty());
+        if needs_choice && !prompts.contains(&SELECT_ACCOUNT) && !prompts.contains(&LOGIN) {
+            // Entra takes only one value, so the choice replaces the project's `prompt`.
+            prompts = vec![if is_known || self.lists_accounts { SELECT_ACCOUNT } else { LOGIN }];
+        }
+        if !prompts.is_empty() {
+            url.query_pairs_mut().append_pair("prompt", &prompts.join(" "));
         }
         url
     }
@@ -130,6 +157,27 @@ mod tests {
         assert!(with("token_endpoint", json!("http://localhost/")).is_err());
         let posts = |methods| with("token_endpoint_auth_methods_supported", methods).unwrap().posts_secret;
         assert_eq!([Value::Null, json!(["client_secret_post"])].map(posts), [false, true]);
+    }
+
+    #[test]
+    fn a_choice_of_accounts_is_asked_for_in_a_way_that_the_provider_knows() {
+        for (issuer, supported, own_prompt, offers_choice, expected) in [
+            ("https://a.test", "login", "", false, None),
+            ("https://a.test", "login", "", true, Some("login")),
+            ("https://a.test", "select_account", "", true, Some("select_account")),
+            ("https://a.test", "login", "consent", false, Some("consent")),
+            ("https://a.test", "login", "consent", true, Some("login")),
+            ("https://a.test", "select_account", "login consent", true, Some("login consent")),
+            (GOOGLE, "login", "", false, Some("select_account")),
+        ] {
+            let parameters = vec![format!("prompt={own_prompt}")];
+            let provider = SignInProvider { issuer: issuer.into(), parameters, ..SignInProvider::default() };
+            let flow = Flow::new(&provider, "https://app.test".into(), "/".into());
+            let endpoints = with("prompt_values_supported", json!([supported])).unwrap();
+            let url = endpoints.authorization_url(&provider, &flow, offers_choice);
+            let prompt = url.query_pairs().find(|(name, _)| name == "prompt").map(|(_, value)| value.into_owned());
+            assert_eq!(prompt.as_deref(), expected, "{url}");
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ use telegraft_server_outside::{
     keys::KeyFile,
     sender::{AttemptOutcome, Sender},
 };
-use telegraft_site::sign_in::{GITHUB, allows};
+use telegraft_site::sign_in::{GITHUB, allows, issuer_of_ids};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, timeout},
@@ -40,6 +40,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONFIGURATION_CACHE_TIME: Duration = Duration::from_mins(5);
 /// The name under which all sign-ins share the sender. No machine can have it.
 const SENDER: &str = "_sign-in";
+const CLIENT_REFUSAL: &str = "the server refuses the client's id or secret";
 
 /// The feature. It has no task, and no state but a cache and the failures that it reports.
 pub struct SignIn {
@@ -88,6 +89,21 @@ impl CodeExchange<'_> {
     }
 }
 
+/// A provider's answer.
+struct JsonResponse {
+    status: u32,
+    /// Null if the body is not JSON.
+    json: Value,
+}
+
+impl JsonResponse {
+    /// Whether this is the error of RFC 6749, 5.2, or GitHub's name for it.
+    fn refuses_client(&self) -> bool {
+        let error = self.json["error"].as_str();
+        self.status == 401 || matches!(error, Some("invalid_client" | "incorrect_client_credentials"))
+    }
+}
+
 impl SignIn {
     /// Creates the feature. `keys` protect its cookies, and decrypt the secrets of clients.
     pub fn new(keys: Arc<KeyFile>, http: Arc<Sender>) -> Arc<Self> {
@@ -121,15 +137,37 @@ impl SignIn {
         Ok(endpoints)
     }
 
+    /// Tries a provider that a deployment is about to serve under this `domain`. Reports no condition.
+    ///
+    /// # Errors
+    ///
+    /// Says why sign-ins would fail.
+    pub async fn probe(&self, provider: &SignInProvider, secret: Option<String>, domain: &str) -> Result<()> {
+        // It has neither the cache nor the failures of the providers that are being served.
+        let trial = Self::new(self.keys.clone(), self.http.clone());
+        let endpoints = trial.endpoints(&provider.issuer).await?;
+        if secret.is_none() {
+            return Ok(());
+        }
+        // Most providers check the client before the code, so their refusal of a random code tests the secret.
+        let flow = Flow::new(provider, format!("https://{domain}"), String::new());
+        let exchange = CodeExchange { provider, endpoints: &endpoints, flow: &flow, secret, code: flow.nonce.clone() };
+        let (basic, form) = exchange.request();
+        let response =
+            trial.send(&endpoints.token, basic.as_deref(), Some(form)).await.context("its token endpoint")?;
+        ensure!(!response.refuses_client(), CLIENT_REFUSAL);
+        Ok(())
+    }
+
     /// Exchanges a code for its user, with the `wanted` claims if the provider has them. The UserInfo endpoint is asked
-    /// only if the ID token lacks one of them, or an allowed address.
+    /// only if the ID token lacks one of them, or an allowed address. Its failure matters only in the second case.
     pub(crate) async fn exchange_code(&self, exchange: CodeExchange<'_>, wanted: &[String]) -> Result<User> {
         let (basic, form) = exchange.request();
         let CodeExchange { provider, endpoints, flow, .. } = exchange;
         let tokens =
             self.fetch_json(&endpoints.token, basic.as_deref(), Some(form)).await.context("its token endpoint")?;
         let bearer = tokens["access_token"].as_str().map(|token| format!("Bearer {token}"));
-        let Some(keys) = &endpoints.keys else { return self.github_user(endpoints, bearer.as_deref()).await };
+        let Some(keys) = &endpoints.keys else { return self.github_user(provider, endpoints, bearer.as_deref()).await };
         // Only a valid code gets here, so the keys can be fetched each time, and are never outdated.
         let keys = self.fetch_json(keys, None, None).await.context("its keys")?;
         let owned_provider = provider.clone();
@@ -139,24 +177,40 @@ impl SignIn {
         let is_allowed = allows(provider, user.email());
         let is_complete = is_allowed && wanted.iter().all(|name| user.has_claim(name));
         if !is_complete && let Some(url) = &endpoints.user {
-            let (status, more) =
-                self.fetch_with_status(url, bearer.as_deref(), None).await.context("its UserInfo endpoint")?;
-            // AD FS and Entra refuse their own access token if it is for another resource, so no further claim can be
-            // had.
-            if is_allowed && status == 401 {
-                return Ok(user);
+            let more = self.fetch_json(url, bearer.as_deref(), None).await;
+            let merged = more.and_then(|more| user.merge(User::from_claims(&provider.issuer, &more)?));
+            match merged.context("its UserInfo endpoint") {
+                // AD FS and Entra, for example, refuse their own access token if it is for another resource.
+                Err(error) if is_allowed => self.ignore_failure(url, &error),
+                merged => merged?,
             }
-            let more = more.context("its UserInfo endpoint")?;
-            user.merge(User::from_claims(&provider.issuer, &more)?)?;
         }
-        Ok(user)
+        Ok(user.with_id_from(issuer_of_ids(provider)))
     }
 
-    async fn github_user(&self, endpoints: &Endpoints, bearer: Option<&str>) -> Result<User> {
+    async fn github_user(
+        &self,
+        provider: &SignInProvider,
+        endpoints: &Endpoints,
+        bearer: Option<&str>,
+    ) -> Result<User> {
         let url = endpoints.user.as_ref().context("it has no endpoint for profiles")?;
-        let emails = Url::parse(&format!("{url}/emails?per_page=100"))?;
+        let emails_url = Url::parse(&format!("{url}/emails?per_page=100"))?;
         let profile = self.fetch_json(url, bearer, None).await.context("the user's profile")?;
-        User::of_github(&profile, &self.fetch_json(&emails, bearer, None).await.context("the user's addresses")?)
+        let emails = match self.fetch_json(&emails_url, bearer, None).await.context("the user's addresses") {
+            Err(error) if allows(provider, "") => {
+                self.ignore_failure(&emails_url, &error);
+                Value::Null
+            }
+            emails => emails?,
+        };
+        User::of_github(&profile, &emails)
+    }
+
+    /// Logs the failure of a request for data that a sign-in does not need. It is no condition, since users get in.
+    fn ignore_failure(&self, url: &Url, error: &anyhow::Error) {
+        self.record_outcome(url, None);
+        tracing::info!("a user signs in without some claims: {error:#}");
     }
 
     /// Gets JSON, or posts a form for it.
@@ -172,6 +226,19 @@ impl SignIn {
         form: Option<String>,
     ) -> Result<(u32, Result<Value>)> {
         let is_token_request = form.is_some();
+        let response = self.send(url, authorization, form).await?;
+        // Other refusals are not reported to operators: they may be about a code, which anyone can make up.
+        let failure = match response.status {
+            _ if is_token_request && response.refuses_client() => Some(CLIENT_REFUSAL),
+            500.. => Some("the server answers with an error of its own"),
+            _ => None,
+        };
+        self.record_outcome(url, failure);
+        Ok((response.status, successful_json(response.status, response.json)))
+    }
+
+    /// Makes one request. Fails, and records that, if the server does not answer.
+    async fn send(&self, url: &Url, authorization: Option<&str>, form: Option<String>) -> Result<JsonResponse> {
         let attempt = json_request(url, authorization, form)?;
         let server = url.origin().ascii_serialization();
         let permit = timeout(REQUEST_TIMEOUT, self.http.acquire_permit(SENDER.into(), &server, 0)).await;
@@ -192,17 +259,7 @@ impl SignIn {
         let status = response.status;
         let body = response.body;
         let json = spawn_blocking(move || serde_json::from_slice::<Value>(&body).unwrap_or_default()).await?;
-        // The error of RFC 6749, 5.2, and GitHub's name for it. Other refusals are not reported to operators: they may
-        // be about a code, which anyone can make up.
-        let refuses_client =
-            status == 401 || matches!(json["error"].as_str(), Some("invalid_client" | "incorrect_client_credentials"));
-        let failure = match status {
-            _ if is_token_request && refuses_client => Some("the server refuses the client's id or secret"),
-            500.. => Some("the server answers with an error of its own"),
-            _ => None,
-        };
-        self.record_outcome(url, failure);
-        Ok((status, successful_json(status, json)))
+        Ok(JsonResponse { status, json })
     }
 
     /// Begins or ends the report of an endpoint's failure.
@@ -362,6 +419,17 @@ mod tests {
             for pair in ["client_id=app", "client_secret=the-secret", "code=the-code", verifier.as_str()] {
                 assert!(form.split('&').any(|one| one == pair), "{pair} is not in {form}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_addresses_at_github_decide_only_if_the_project_asks_for_one() {
+        for (allow, signs_in) in [("*", true), ("*@a.test", false)] {
+            let mut github = GitHub::start().await;
+            github.provider.allow = vec![allow.to_owned()];
+            let answers = [(200, r#"{"access_token": "the-token"}"#), (200, r#"{"id": 7}"#), (503, "")];
+            assert_eq!(github.trade(&answers).await.0.is_ok(), signs_in, "{allow}");
+            assert_eq!(github.sign_in.failures.conditions().is_empty(), signs_in, "{allow}");
         }
     }
 

@@ -6,7 +6,6 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
 use telegraft_proto::internal::Claim;
 use telegraft_server_access::jwt::claim;
-use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_site::sign_in::{GITHUB, user_id};
 
 use crate::provider::GOOGLE;
@@ -21,12 +20,14 @@ const EMAIL_BYTES_MAX: usize = 254;
 pub struct User {
     /// The principal.
     pub id: String,
+    /// The provider's own id of the user.
+    subject: String,
     claims: Map<String, Value>,
 }
 
 impl User {
     /// A user with the provider's claims, except null ones. The claim `email` is replaced by the `verified` address.
-    fn new(id: String, all: &Value, verified: Option<&str>) -> Self {
+    fn new(issuer: &str, subject: &str, all: &Value, verified: Option<&str>) -> Self {
         let mut claims = all.as_object().cloned().unwrap_or_default();
         claims.retain(|name, value| name != "email" && !value.is_null());
         if let Some(email) = verified.filter(|email| email.len() <= EMAIL_BYTES_MAX && email.matches('@').count() == 1)
@@ -34,7 +35,7 @@ impl User {
             // Unicode's lowercase would turn some other addresses into ASCII ones.
             claims.insert("email".to_owned(), email.to_ascii_lowercase().into());
         }
-        Self { id, claims }
+        Self { id: user_id(issuer, subject), subject: subject.to_owned(), claims }
     }
 
     /// The user in the claims of an ID token, or in the answer of a UserInfo endpoint.
@@ -45,9 +46,10 @@ impl User {
         let verified_claim = claims.get("email_verified").unwrap_or(&claims["xms_edov"]);
         let is_verified = verified_claim.as_bool().unwrap_or(matches!(verified_claim.as_str(), Some("true" | "1")));
         // A private Google account keeps an address that its owner has lost, such as that of a former employer.
-        let is_current = |email: &str| issuer != GOOGLE || claims["hd"].is_string() || email.ends_with("@gmail.com");
+        let is_gmail = |email: &str| email.ends_with("@gmail.com") || email.ends_with("@googlemail.com");
+        let is_current = |email: &str| issuer != GOOGLE || claims["hd"].is_string() || is_gmail(email);
         let email = claims["email"].as_str().filter(|email| is_verified && is_current(email));
-        Ok(Self::new(user_id(issuer, subject), claims, email))
+        Ok(Self::new(issuer, subject, claims, email))
     }
 
     /// The user in GitHub's answers for `/user` and `/user/emails`. A login name can pass to somebody else, so the
@@ -58,7 +60,7 @@ impl User {
             |one: &&Value| ["primary", "verified"].into_iter().all(|flag| one[flag].as_bool() == Some(true));
         let email =
             emails.as_array().into_iter().flatten().find(is_verified_primary).and_then(|one| one["email"].as_str());
-        let mut user = Self::new(user_id(GITHUB, &number.to_string()), profile, email);
+        let mut user = Self::new(GITHUB, &number.to_string(), profile, email);
         for (standard_name, github_name) in
             [("name", "login"), ("preferred_username", "login"), ("picture", "avatar_url")]
         {
@@ -72,7 +74,13 @@ impl User {
     /// A test user of `telegraft dev`.
     pub(crate) fn for_test(name: &str) -> Self {
         let email = if name.contains('@') { name.to_owned() } else { format!("{name}@example.test") };
-        Self::new(name.to_owned(), &serde_json::json!({ "name": name }), Some(email.as_str()))
+        let user = Self::new("", name, &serde_json::json!({ "name": name }), Some(email.as_str()));
+        Self { id: name.to_owned(), ..user }
+    }
+
+    /// The same user, with the id that this issuer gives the subject.
+    pub(crate) fn with_id_from(self, issuer: &str) -> Self {
+        Self { id: user_id(issuer, &self.subject), ..self }
     }
 
     /// Adds the claims that only a further statement has.
@@ -93,19 +101,27 @@ impl User {
         self.claims.get("email").and_then(Value::as_str).unwrap_or_default()
     }
 
-    /// The claims with these names, sorted.
-    pub fn chosen_claims(&self, names: &[String]) -> Result<Vec<Claim>, Refusal> {
+    /// The claims with these names, sorted. If they do not fit into a cookie, the largest ones are left out, except the
+    /// address.
+    pub fn chosen_claims(&self, names: &[String]) -> Vec<Claim> {
         let chosen = BTreeSet::from_iter(names).into_iter().filter_map(|name| {
             let value = claim(&self.claims, name)?;
             Some(Claim { name: name.clone(), value: value.as_str().map_or_else(|| value.to_string(), str::to_owned) })
         });
-        let chosen: Vec<Claim> = chosen.collect();
-        if chosen.iter().map(|one| one.name.len() + one.value.len()).sum::<usize>() > CLAIMS_BYTES_MAX {
-            let why =
-                format!("your claims have more than {CLAIMS_BYTES_MAX} bytes: the project must choose fewer `claims`");
-            return Err(Refusal::new(Cause::Denied, why));
+        let mut chosen: Vec<Claim> = chosen.collect();
+        let size = |claim: &Claim| claim.name.len() + claim.value.len();
+        chosen.sort_by_key(|claim| (claim.name != "email", size(claim)));
+        while chosen.iter().map(size).sum::<usize>() > CLAIMS_BYTES_MAX
+            && let Some(largest) = chosen.pop()
+        {
+            tracing::warn!(
+                principal = self.id.as_str(),
+                claim = largest.name.as_str(),
+                "a login lacks a claim, because all of them together may have only {CLAIMS_BYTES_MAX} bytes"
+            );
         }
-        Ok(chosen)
+        chosen.sort_by(|one, other| one.name.cmp(&other.name));
+        chosen
     }
 }
 
@@ -139,6 +155,26 @@ mod tests {
     }
 
     #[test]
+    fn both_domains_of_gmail_count() {
+        for email in ["ada@gmail.com", "ada@googlemail.com"] {
+            let claims = json!({"sub": "1", "email": email, "email_verified": true});
+            assert_eq!(User::from_claims(GOOGLE, &claims).unwrap().email(), email);
+        }
+    }
+
+    #[test]
+    fn the_largest_claims_are_left_out_but_never_the_address() {
+        let email = format!("{}@a.test", "a".repeat(240));
+        let mut claims = json!({"sub": "1", "email": email, "email_verified": true, "groups": "g".repeat(5_000)});
+        for (name, bytes) in [("a", 230), ("b", 200), ("c", 200), ("d", 200)] {
+            claims[name] = "x".repeat(bytes).into();
+        }
+        let names = ["groups", "email", "a", "b", "c", "d"].map(str::to_owned);
+        let chosen = User::from_claims("a", &claims).unwrap().chosen_claims(&names);
+        assert_eq!(chosen.iter().map(|claim| claim.name.as_str()).collect::<Vec<_>>(), ["b", "c", "d", "email"]);
+    }
+
+    #[test]
     fn one_statement_verifies_nothing_of_another() {
         let of = |claims: Value| User::from_claims("a", &claims).unwrap();
         let mut user = of(json!({"sub": "1", "email_verified": true}));
@@ -156,7 +192,7 @@ mod tests {
                 {"email": "private@a.test", "primary": true, "verified": verified},
             ]);
             let user = User::of_github(&profile, &emails).unwrap();
-            let claims = user.chosen_claims(&["name".into(), "email".into()]).unwrap();
+            let claims = user.chosen_claims(&["name".into(), "email".into()]);
             assert_eq!(claims.into_iter().map(|one| one.value).collect::<Vec<_>>().join(" "), expected);
             assert_eq!(user.id, user_id(GITHUB, "7"));
         }

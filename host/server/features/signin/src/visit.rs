@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use telegraft_directory::{Rules, command};
 use telegraft_ports::chain;
 use telegraft_proto::{
-    internal::{EndLogins, Login, LoginId, RuleKind, directory_command::Body},
+    internal::{EndLogins, Login, LoginId, directory_command::Body},
     v1::{SignInProvider, SignInRules},
 };
 use telegraft_server_access::{credentials::now_us, logins::Logins};
@@ -21,11 +21,12 @@ use telegraft_server_cluster::machines::Machines;
 use telegraft_server_outside::{client::Url, destinations::Pattern};
 use telegraft_site::{
     RESERVED_PATH,
-    sign_in::{DAY_US, DAYS_MAX, allows, secret_name},
+    credentials::Credential,
+    sign_in::{DAY_US, DAYS_MAX, allows, issuer_of_ids},
 };
 
 use crate::{
-    browser::{self, LOGIN_COOKIE, parameter, set_cookie},
+    browser::{self, CHOICE_COOKIE, LOGIN_COOKIE, parameter, set_cookie},
     flow::Flow,
     requests::{CodeExchange, SignIn},
     user::User,
@@ -149,10 +150,10 @@ impl SignInRequest<'_> {
         let return_to = browser::return_path(parameter(self.head, "return_to").as_deref().unwrap_or("/"))?;
         let (rules, _) = self.rules().await?;
         if let Some(name) = parameter(self.head, "test_user") {
-            let login = self.new_login(self.new_id().await?, &User::for_test(&name), &rules)?;
+            let login = self.new_login(self.new_id().await?, &User::for_test(&name), &rules);
             // Only a host of `telegraft dev` takes a login without an issuer.
             self.logins.verify(&login).await?;
-            return self.with_login(browser::json(&json!({ "url": return_to })), &login);
+            return self.with_login(browser::json(&json!({ "url": return_to })), login).await;
         }
         let requested_name = parameter(self.head, "provider");
         let is_requested = |one: &&SignInProvider| {
@@ -164,8 +165,9 @@ impl SignInRequest<'_> {
         };
         let endpoints =
             self.feature.endpoints(&provider.issuer).await.map_err(|error| self.record_failure(provider, &error))?;
-        let flow = Flow::new(provider, origin, return_to);
-        let url = endpoints.authorization_url(provider, &flow);
+        let flow = Flow::new(provider, origin, return_to).with_login_id(self.machines.host.directory.current().index);
+        let offers_choice = browser::cookie(self.head, CHOICE_COOKIE).is_some();
+        let url = endpoints.authorization_url(provider, &flow, offers_choice);
         let mut response = browser::json(&json!({ "url": url.as_str() }));
         flow.store_in_cookie(&mut response, self.head, &self.feature.keys.current(), self.project)?;
         Ok(response)
@@ -189,7 +191,9 @@ impl SignInRequest<'_> {
             Err(refusal) if refusal.cause != Cause::Denied => {
                 return browser::refusal_page(StatusCode::SERVICE_UNAVAILABLE, &refusal.message, &flow.return_to);
             }
-            Err(refusal) => browser::refusal_page(StatusCode::FORBIDDEN, &refusal.message, &flow.return_to),
+            Err(refusal) => {
+                self.offer_choice(browser::refusal_page(StatusCode::FORBIDDEN, &refusal.message, &flow.return_to))
+            }
         };
         flow.remove_cookie(&mut response, self.head);
         response
@@ -229,26 +233,19 @@ impl SignInRequest<'_> {
             }));
         }
         tracing::debug!(project = self.project, principal = user.id.as_str(), "a user has signed in");
-        let login = Login { provider: name.clone(), issuer: flow.issuer.clone(), ..self.new_login(id, &user, &rules)? };
-        self.with_login(browser::redirect(&flow.return_to), &login)
+        let issuer = issuer_of_ids(provider).to_owned();
+        let login = Login { provider: name.clone(), issuer, ..self.new_login(id, &user, &rules) };
+        self.with_login(browser::redirect(&flow.return_to), login).await
     }
 
-    /// The secret of a provider's client. It must be bound to the issuer, or a deployment could send it anywhere.
+    /// The secret of a provider's client; `None` for a public client.
     fn secret(&self, provider: &SignInProvider, secrets: &Rules) -> Result<Option<String>, Refusal> {
-        let machines = &provider.secret_machines;
-        let name = secret_name(&provider.name);
-        if machines.is_empty() {
-            return Ok(None);
-        }
-        let secret = secrets.nearest(RuleKind::Secret, machines, &name).filter(|secret| {
-            Url::parse(&provider.issuer)
-                .is_ok_and(|url| secret.destinations.iter().any(|one| Pattern::split(one).matches(&url)))
-        });
+        let Some(credential) = Credential::of_provider(provider) else { return Ok(None) };
+        let covers_issuer =
+            |pattern: &str| Url::parse(&provider.issuer).is_ok_and(|url| Pattern::split(pattern).matches(&url));
+        let secret = secrets.credential(self.project, &credential, covers_issuer);
         secret.and_then(|secret| self.feature.keys.current().decrypt(secret)).map(Some).ok_or_else(|| {
-            self.record_failure(
-                provider,
-                &anyhow::anyhow!("this host lacks the secret {name} for this issuer, or its key"),
-            )
+            self.record_failure(provider, &anyhow::anyhow!("this host lacks the client's secret, or its key"))
         })
     }
 
@@ -268,41 +265,78 @@ impl SignInRequest<'_> {
 
     /// Builds the login of a `user` who has just signed in, with the claims that the `rules` choose. It lasts the
     /// rules' days from now, at most `DAYS_MAX`. Nothing is stored.
-    fn new_login(&self, id: LoginId, user: &User, rules: &SignInRules) -> Result<Login, Refusal> {
+    fn new_login(&self, id: LoginId, user: &User, rules: &SignInRules) -> Login {
         let began_us = now_us();
-        Ok(Login {
+        Login {
             project: self.project.to_owned(),
             principal: user.id.clone(),
             id: Some(id),
             email: user.email().to_owned(),
-            claims: user.chosen_claims(&rules.claims)?,
+            claims: user.chosen_claims(&rules.claims),
             began_us,
             expires_us: began_us.saturating_add(u64::from(rules.days.min(DAYS_MAX)) * DAY_US),
             ..Login::default()
-        })
+        }
     }
 
-    fn with_login(&self, mut response: Response<Bytes>, login: &Login) -> HttpResult {
+    /// Makes `login` the browser's only one.
+    async fn with_login(&self, mut response: Response<Bytes>, login: Login) -> HttpResult {
+        let login = self.succeed_earlier_logins(login).await?;
         let life_s = (login.expires_us - login.began_us) / SECOND_US;
-        set_cookie(&mut response, self.head, LOGIN_COOKIE, &self.logins.issue_token(login)?, life_s);
+        set_cookie(&mut response, self.head, LOGIN_COOKIE, &self.logins.issue_token(&login)?, life_s);
+        if browser::cookie(self.head, CHOICE_COOKIE).is_some() {
+            set_cookie(&mut response, self.head, CHOICE_COOKIE, "", 0);
+        }
         Ok(response)
     }
 
-    /// Clears the browser's login cookie. If its login has not ended yet, this first ends it in the directory, so that
-    /// a copy of the cookie stops working too.
-    async fn sign_out(&self) -> HttpResult {
+    /// A new cookie hides the browser's earlier one from a later sign-out. So the logins of one user in one browser
+    /// share their id, and that of another user is ended here.
+    async fn succeed_earlier_logins(&self, login: Login) -> Result<Login, Refusal> {
+        let mut shared_id = Flow::oldest_login_id(self.head, &self.feature.keys.current(), self.project);
+        match self.login() {
+            Some(earlier) if earlier.principal == login.principal => shared_id = earlier.id,
+            Some(earlier) => self.end_login(earlier).await?,
+            None => {}
+        }
+        if shared_id.is_none() {
+            return Ok(login);
+        }
+        let shared = Login { id: shared_id, ..login.clone() };
         let directory = self.machines.host.confirmations.recent().await?;
-        if let Some(login) = self.login().filter(|login| !directory.has_login_ended(login, directory.confirmation)) {
-            let end =
-                EndLogins { project: login.project, principal: login.principal, only: login.id, time_us: now_us() };
-            let writes = &self.machines.directory.replica.writes;
-            let deadline = writes.deadline(None);
-            let (index, _) = writes.submit(command(Body::EndLogins(end)), deadline).await?;
-            self.machines.host.directory.wait_until(deadline, |state| state.index >= index).await;
+        Ok(if directory.has_login_ended(&shared, directory.confirmation) { login } else { shared })
+    }
+
+    /// Ends a login in the directory, unless it has ended already, so that its tokens and any copy of its cookie stop
+    /// working too.
+    async fn end_login(&self, login: Login) -> Result<(), Refusal> {
+        let directory = self.machines.host.confirmations.recent().await?;
+        if directory.has_login_ended(&login, directory.confirmation) {
+            return Ok(());
+        }
+        let end = EndLogins { project: login.project, principal: login.principal, only: login.id, time_us: now_us() };
+        let writes = &self.machines.directory.replica.writes;
+        let deadline = writes.deadline(None);
+        let (index, _) = writes.submit(command(Body::EndLogins(end)), deadline).await?;
+        self.machines.host.directory.wait_until(deadline, |state| state.index >= index).await;
+        Ok(())
+    }
+
+    /// Ends the browser's login, and clears its cookie.
+    async fn sign_out(&self) -> HttpResult {
+        if let Some(login) = self.login() {
+            self.end_login(login).await?;
         }
         let mut response = browser::json(&json!({}));
         set_cookie(&mut response, self.head, LOGIN_COOKIE, "", 0);
-        Ok(response)
+        Ok(self.offer_choice(response))
+    }
+
+    /// Has the browser's next sign-in ask for an account. The provider still has its session, and would otherwise send
+    /// the same account again.
+    fn offer_choice(&self, mut response: Response<Bytes>) -> Response<Bytes> {
+        set_cookie(&mut response, self.head, CHOICE_COOKIE, "yes", u64::from(DAYS_MAX) * DAY_US / SECOND_US);
+        response
     }
 }
 

@@ -13,7 +13,7 @@ type Member = { team: string; user: string };
 function schema1(store: Store) {
   store.execute("CREATE TABLE teams (id TEXT PRIMARY KEY, name TEXT NOT NULL, owner TEXT NOT NULL) STRICT, WITHOUT ROWID");
   store.execute(`CREATE TABLE members (
-    team TEXT, user TEXT, name TEXT NOT NULL, state TEXT NOT NULL, PRIMARY KEY (team, user)
+    team TEXT, user TEXT, name TEXT NOT NULL, email TEXT NOT NULL, state TEXT NOT NULL, PRIMARY KEY (team, user)
   ) STRICT, WITHOUT ROWID`);
   store.execute("CREATE TABLE invitations (team TEXT, email TEXT, PRIMARY KEY (team, email)) STRICT, WITHOUT ROWID");
   store.execute("CREATE INDEX teams_by_owner ON teams (owner)");
@@ -76,7 +76,8 @@ const answerInvitation = command({ team: v.string(), accept: v.boolean() }, (sto
 function admit(store: Store, context: Context, team: string): void {
   const { principal: user, claims } = context.caller();
   const name = claims.get("name") ?? claims.get("email") ?? "Someone";
-  if (!store.execute("INSERT OR IGNORE INTO members VALUES (?, ?, ?, 'busy')", team, user, name)) return;
+  // Hosts keep no list of users, so an operator finds a member by the address in this row.
+  if (!store.execute("INSERT OR IGNORE INTO members VALUES (?, ?, ?, ?, 'busy')", team, user, name, emailOf(context))) return;
   module.call(store, `team/${team}`, "Team/Admit", { user, name }, "admitted", { team, user });
 }
 

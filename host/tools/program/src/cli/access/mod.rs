@@ -63,7 +63,7 @@ The token keeps its name and its grants, so modules and sessions see the same pr
     Revoke {
         /// The token's name
         name: String,
-        /// End all logins of a user of this project. NAME is the user's id, or * for all users
+        /// End all logins of a user of this project. NAME is the user's email address or id, or * for all users
         #[arg(long, value_name = "PROJECT")]
         logins_of: Option<String>,
     },
@@ -208,7 +208,8 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
         TokenCommand::Revoke { name, logins_of: Some(project) } => {
             let request = connection.request(LoginsToEnd { project: project.clone(), principal: name.clone() });
             Operation::new("ending the logins", "audit").run(connection.access().end_logins(request)).await?;
-            return print_change(output, name, &format!("the logins of {name} in {project} have ended"));
+            let caveat = if name == "*" { "" } else { ". Hosts keep no list of users, so check the spelling" };
+            return print_change(output, name, &format!("any logins of {name} in {project} have ended{caveat}"));
         }
         TokenCommand::Revoke { name, logins_of: None } => {
             remove(&connection, Kind::Token, name).await?;

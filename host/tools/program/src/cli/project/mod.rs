@@ -135,6 +135,15 @@ pub struct DeployArgs {
     /// Deploy although a change breaks deployed clients. Only a project with a derived service needs this
     #[arg(long, conflicts_with_all = ["status", "build_only"])]
     allow_breaking_changes: bool,
+    /// Deploy although the users of a sign-in provider get other ids, and so lose what modules have stored for them
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
+    allow_new_identities: bool,
+    /// Do not try a changed sign-in provider or bucket first, as when it is down for a while
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
+    skip_probes: bool,
+    /// Replace the bucket's key and the secrets of sign-in by the values of their variables, as after a rotation
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel", "rollback", "revision"])]
+    replace_credentials: bool,
 }
 
 /// Creates an application.
@@ -207,6 +216,9 @@ pub async fn deploy(
         allowed_losses: args.allow_data_loss.clone(),
         defer: args.defer.clone(),
         list_unreachable: true,
+        skip_probes: args.skip_probes,
+        allow_new_identities: args.allow_new_identities,
+        replace_credentials: args.replace_credentials,
         ..DeployProject::default()
     };
     if request.strict_checks && !ClusterFeature::DataLossChecks.is_enabled_at(level) {
@@ -257,6 +269,7 @@ fn check_level(args: &DeployArgs, level: u32) -> Result<(), Failure> {
         ("--revision", args.revision.is_some(), ClusterFeature::Revisions),
         ("--defer", !args.defer.is_empty(), ClusterFeature::Deferrals),
         ("--cancel", args.cancel, ClusterFeature::Deferrals),
+        ("--replace-credentials", args.replace_credentials, ClusterFeature::ProjectCredentials),
     ];
     for (flag, is_given, feature) in flags {
         if is_given && !feature.is_enabled_at(level) {

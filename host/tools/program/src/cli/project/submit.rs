@@ -25,7 +25,7 @@ use telegraft_proto::{
     },
 };
 use telegraft_reconciler::{ClusterApi, DeploymentFiles, DirectDeployment};
-use telegraft_site::delivery::sets_retry_match;
+use telegraft_site::{credentials::key_of_level_13, delivery::sets_retry_match};
 use tonic::{Code, Status};
 
 use super::{
@@ -76,6 +76,11 @@ pub async fn submit(
         && !ClusterFeature::RetryMatch.is_enabled_at(machines::cluster_facts(revisions.host()).await?.feature_level)
     {
         return Err(needs_upgrade("`retry_match`"));
+    }
+    if let Some(key) = deployment.and_then(key_of_level_13)
+        && !ClusterFeature::ProjectCredentials.is_enabled_at(feature_level(revisions.host()).await?)
+    {
+        return Err(needs_upgrade(key));
     }
     let (plan, is_new, direct) = if ClusterFeature::Revisions.is_enabled_at(feature_level(revisions.host()).await?) {
         let plan = submit_revision(target, &mut revisions, &mut request, &files, output).await?;

@@ -18,6 +18,7 @@ use telegraft_cli_base::{
 use telegraft_config::settings::parse_duration;
 use telegraft_ports::input;
 use telegraft_proto::v1::{ListSecrets, NewSecret, ReencryptSecrets, RemoveSecret, Secret, SecretScheme};
+use telegraft_site::credentials::OWNER_PREFIX;
 
 use super::connect;
 use crate::cli::access::time_text;
@@ -119,11 +120,18 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
                     "the secret is set, but this host's release knows no overlap: the former value has ended",
                 ));
             }
-            let users = if set.destinations.is_empty() { "routes".to_owned() } else { set.destinations.join(", ") };
+            let users = if set.machines.starts_with(OWNER_PREFIX) {
+                "the hosts".to_owned()
+            } else if set.destinations.is_empty() {
+                "routes".to_owned()
+            } else {
+                set.destinations.join(", ")
+            };
             (
                 to_json(&set),
                 format!(
-                    "the secret {name} of {} is set, for {users}{}",
+                    "the secret {} of {} is set, for {users}{}",
+                    set.name,
                     set.machines,
                     overlap_text(set.old_expires_us)
                 ),
