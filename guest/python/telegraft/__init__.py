@@ -12,10 +12,11 @@ from typing import Any, overload
 # `entry` replaces the clocks, before a module's sources can keep one as a default value.
 from . import backfills, calls, codec, entry, stacks, streams  # noqa: F401
 from .backfills import Backfill, Migration
-from .calls import DROP_MACHINE, Callback, CallError, CallResult, Handler, HttpResult, Reply, Value, Write
+from .calls import DROP_MACHINE, Callback, CallError, CallResult, Handler, HttpPart, HttpResult, Reply, Value, Write
 from .first import limited
 from .http import HttpResponse, Retry, Secret, checked, host_request, secret
 from .migration_records import MigrationRecords, check_names
+from .server_events import ServerEvent
 from .streams import Responder
 
 __all__ = [
@@ -26,12 +27,14 @@ __all__ = [
     "Caller",
     "Context",
     "Failure",
+    "HttpPart",
     "HttpResponse",
     "HttpResult",
     "Migration",
     "Module",
     "Responder",
     "Retry",
+    "ServerEvent",
     "Store",
     "StoreError",
     "secret",
@@ -258,12 +261,14 @@ class Store:
         json: object = None,
         timeout_ms: int = 0,
         retry: Retry | None = None,
-        then: Callback[HttpResult] | None = None,
+        then: Callback[HttpResult] | Callback[HttpPart] | None = None,
     ) -> None:
         """Sends a request once this write has succeeded: at least once, and always with the same header Idempotency-Key.
 
-        The method is by default POST if there is a `body` or `json` (at most 1 MiB), and otherwise GET. One attempt may take
+        The method is by default POST if there is a `body` or `json` (at most 1 MiB), and otherwise GET. The server may be silent for
         `timeout_ms`: by default 30 s, and at most 5 minutes. `then` asks for the result: `paid.with_value(order)`."""
+        if isinstance(then, Callback) and then.handler.takes_parts:
+            headers = {**(headers or {}), calls.PARTS_HEADER: "true"}
         self.send_request(host_request(url, method, headers, body, json, timeout_ms, retry), calls.host_callback(then, None))
 
     def drop_machine(self, machine: str, *, then: Callback[CallResult[Any]] | None = None) -> None:
@@ -381,6 +386,18 @@ class Module:
         register = functools.partial(self._register_result, name=name, write=None)
         return register(function) if function else register
 
+    @overload
+    def on_part(self, function: Callable[[Any, Any, Value, HttpPart], object], /) -> Handler[Value, HttpPart]: ...
+
+    @overload
+    def on_part(self, *, name: str) -> Callable[[Callable[[Any, Any, Value, HttpPart], object]], Handler[Value, HttpPart]]: ...
+
+    def on_part(self, function=None, /, *, name=None):
+        """Decorator: like `on_response`, but the function gets the response while it arrives, each `HttpPart` in a write of its own.
+        Exactly one part, the last, has a `result`. If the function raises on an earlier one, the call ends with the error ABORTED."""
+        register = functools.partial(self._register_result, name=name, write=None, takes_parts=True)
+        return register(function) if function else register
+
     def on_reply(
         self, method: Write[Any, Reply], /, *, name: str | None = None
     ) -> Callable[[Callable[[Any, Any, Value, CallResult[Reply]], object]], Handler[Value, CallResult[Reply]]]:
@@ -388,8 +405,8 @@ class Module:
         a `CallResult`."""
         return functools.partial(self._register_result, name=name, write=checked("the method of on_reply", method, Write))
 
-    def _register_result(self, function, name, write):
-        handler = Handler(function, name or function.__name__, write)
+    def _register_result(self, function, name, write, takes_parts=False):
+        handler = Handler(function, name or function.__name__, write, takes_parts)
         if self.result_handlers.setdefault(handler.name, handler) is not handler:
             raise LookupError(f"two handlers have the name {handler.name}")
         return handler

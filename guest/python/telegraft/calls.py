@@ -7,6 +7,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from . import codec, stacks, values
 from .http import HttpResponse, WrongArgument, checked
+from .server_events import ServerEvent, parse_events
 
 Request = TypeVar("Request")
 Reply = TypeVar("Reply")
@@ -58,6 +59,32 @@ class HttpResult(_Ended):
             self.response = HttpResponse(result.response.status, headers, result.response.body)
 
 
+#: The header by which a request asks the host for parts. It is not sent.
+PARTS_HEADER = "telegraft-parts"
+
+
+class HttpPart:
+    """What a handler with `@module.on_part` gets: the next piece of a response, or the end of its call."""
+
+    def __init__(self, result: Any) -> None:
+        #: Set in the last part: how the call has ended. The body of its response is only what no earlier part has had.
+        self.result: HttpResult | None = None if result.HasField("part") else HttpResult(result)
+        #: Whether all earlier parts are void, because their attempt has ended. Discard what they have brought.
+        self.is_first: bool = result.offset == 0 and not result.HasField("failure")
+        #: Whole server-sent events, or whole lines of any other format. Empty unless the response is a success.
+        self.body: bytes = result.part
+        if self.result and self.result.response and self.result.response.ok:
+            self.body = self.result.response.body
+
+    def text(self) -> str:
+        """The body, read as UTF-8."""
+        return self.body.decode(errors="replace")
+
+    def events(self) -> list[ServerEvent]:
+        """The server-sent events in the body. Comments are left out, and so is an event that the server has not finished."""
+        return parse_events(self.text())
+
+
 class CallResult(_Ended, Generic[Reply]):
     """How a call of a machine has ended: with its `reply`, or with an `error`. The other one is None."""
 
@@ -106,14 +133,17 @@ class Callback(Generic[Result]):
 
 
 class Handler(Generic[Value, Result]):
-    """A function that gets the results of calls, as `@module.on_response` and `@module.on_reply` return it."""
+    """A function that gets the results of calls, as `@module.on_response`, `on_part` and `on_reply` return it."""
 
-    def __init__(self, function: Callable[[Any, Any, Value, Result], object], name: str, write: Write[Any, Any] | None) -> None:
+    def __init__(
+        self, function: Callable[[Any, Any, Value, Result], object], name: str, write: Write[Any, Any] | None, takes_parts: bool = False
+    ) -> None:
         self.function = function
         #: Pending calls find the function by this name, also in a later version of the module.
         self.name = name
         #: The method whose replies it takes; None if it takes HTTP responses.
         self.write = write
+        self.takes_parts = takes_parts
         code = stacks.code_of(function)
         if not code or code.co_argcount < 4:
             raise TypeError(f"the handler {name} must be a function of the store, the context, the value and the result")
@@ -140,7 +170,13 @@ class Handler(Generic[Value, Result]):
             value = self.form.decode(result.value)
         except (TypeError, ValueError) as error:
             raise values.WrongValue(f"{self.name} does not take the value that its call has stored") from error
-        ended: Any = CallResult(result, self.write.reply) if self.write else HttpResult(result)
+        ended: Any
+        if self.write:
+            ended = CallResult(result, self.write.reply)
+        elif self.takes_parts:
+            ended = HttpPart(result)
+        else:
+            ended = HttpResult(result)
         self.function(store, context, value, ended)
 
 

@@ -118,7 +118,8 @@ _OF_THE_HOST = _host_messages(
     Header="name STRING, value STRING",
     Response="status UINT32, headers Header repeated, body BYTES",
     Error="code UINT32, message STRING, may_have_arrived BOOL",
-    Result="id UINT64, handler STRING, value BYTES, failures UINT32, response Response oneof, reply BYTES oneof, failure Error oneof",
+    Result="id UINT64, handler STRING, value BYTES, failures UINT32, response Response oneof, reply BYTES oneof, failure Error oneof, "
+    "part BYTES oneof, offset UINT64",
     StreamStep="method STRING, kind UINT32, message BYTES, cursor BYTES",
     StreamStepResult="messages BYTES repeated, cursor BYTES, polls BOOL, finishes BOOL",
     ErrorInfo="reason STRING, domain STRING",

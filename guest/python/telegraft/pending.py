@@ -25,6 +25,8 @@ class Pending:
         self.failures = 0
         self.failure: Exception | None = None
         self.due_us: int | None = None
+        #: How many bytes of the response the handler has had in parts.
+        self.offset = 0
 
 
 class PendingRequest(Pending, HttpMessage):

@@ -296,6 +296,27 @@ class Machine:
         it again."""
         self._answer(request, PendingRequest, responded(response))
 
+    def respond_in_part(self, request: PendingRequest, body: bytes | str) -> None:
+        """Gives the next part of a response to a handler with `@module.on_part`: whole events or lines. `respond` then gives it the
+        rest. If the handler raises, so does this, after the call has ended with ABORTED."""
+        self._apply_part(request, body.encode() if isinstance(body, str) else body, request.offset)
+
+    def interrupt(self, request: PendingRequest) -> None:
+        """Breaks off the attempt whose parts the handler has had, as a change of the leader does. The call stays pending."""
+        self._apply_part(request, b"", 0)
+
+    def _apply_part(self, request: PendingRequest, part: bytes, offset: int) -> None:
+        is_waiting = self.store.calls.get(request.id) is request and not request.outcome
+        if not is_waiting or not request.callback or calls.PARTS_HEADER not in request.headers:
+            raise ValueError(f"call {request.id} does not wait for parts: it has its result, or its handler lacks @module.on_part")
+        command = codec.encode(codec.Result, {"id": request.id, **request.callback._asdict(), "part": part, "offset": offset})
+        try:
+            self._write(lambda: self._run(self.module.apply, ON_RESULT, command))
+        except Failure:
+            self.finish(request, failed("ABORTED", "the handler has failed on a part of the response", True))
+            raise
+        request.offset = offset + len(part)
+
     def reply(self, write, /, **fields):
         """Ends a call of a machine with a reply; otherwise as `respond`."""
         reply = calls.writes[write.method].reply if isinstance(write, PendingWrite) else None
@@ -317,7 +338,8 @@ class Machine:
         """For `Network`: applies the result of a call. If its handler fails, the call stays, with its `failure`."""
         try:
             if call.callback:
-                result = codec.encode(codec.Result, {"id": call.id, "failures": call.failures, **call.callback._asdict(), **outcome})
+                fields = {"id": call.id, "failures": call.failures, "offset": call.offset, **call.callback._asdict(), **outcome}
+                result = codec.encode(codec.Result, fields)
                 self._write(lambda: self._run(self.module.apply, ON_RESULT, result), call.due_us or 0)
             del self.store.calls[call.id]
         except Failure as failure:

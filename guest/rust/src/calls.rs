@@ -26,6 +26,10 @@ impl Command<'_> {
 
     /// Like [`Command::http`], and `handler` gets the response or the error.
     pub fn http_then<V: Message>(&self, request: &HttpRequest, handler: &Handler<V, HttpResponse>, value: &V) {
+        self.send_http(request, handler, value);
+    }
+
+    pub(crate) fn send_http<V: Message, R>(&self, request: &HttpRequest, handler: &Handler<V, R>, value: &V) {
         self.output(Output::Http { request, callback: Some(Callback(handler.name, &value.encode_to_vec())) });
     }
 
@@ -131,9 +135,9 @@ impl Question for Encoded {
 /// and the result is then parked.
 pub type Handle<V, R> = fn(&Command<'_>, V, Result<R, CallError>) -> Result<(), Failure>;
 
-/// What gets the result of a call. `V` is the message that the call attaches, and `R` is [`HttpResponse`] or the other
-/// machine's reply. The field `handlers` of [`module!`](macro@crate::module) defines them, as constants of the module's
-/// type.
+/// What gets the result of a call. `V` is the message that the call attaches, and `R` is [`HttpResponse`],
+/// [`HttpPart`](crate::HttpPart) or the other machine's reply. The field `handlers` of [`module!`](macro@crate::module)
+/// defines them, as constants of the module's type.
 ///
 /// Pending calls name their handlers, so a new version of the module must keep the names of these constants.
 pub struct Handler<V, R> {
@@ -167,7 +171,7 @@ impl<V: Message + Default, R: Answer> Handler<V, R> {
             Some(Outcome::Failure(error)) => Err(error.into()),
             outcome => Ok(outcome.and_then(R::of).ok_or_else(|| type_mismatch("the answer to the call"))?),
         };
-        (self.handle)(command, value, outcome)
+        (self.handle)(command, value, outcome.map(|answer: R| answer.at_offset(result.offset)))
     }
 }
 
@@ -175,6 +179,13 @@ impl<V: Message + Default, R: Answer> Handler<V, R> {
 pub trait Answer: Sized {
     #[doc(hidden)]
     fn of(outcome: Outcome) -> Option<Self>;
+
+    /// The same answer, after the handler has had so many bytes of it in parts.
+    #[doc(hidden)]
+    #[must_use]
+    fn at_offset(self, _offset: u64) -> Self {
+        self
+    }
 }
 
 impl<M: Message + Default> Answer for M {
@@ -299,8 +310,10 @@ pub struct CallResult {
     pub handler: String,
     #[prost(bytes = "vec", tag = "3")]
     pub value: Vec<u8>,
-    #[prost(oneof = "Outcome", tags = "5, 6, 7")]
+    #[prost(oneof = "Outcome", tags = "5, 6, 7, 8")]
     pub outcome: Option<Outcome>,
+    #[prost(uint64, tag = "9")]
+    pub offset: u64,
 }
 
 impl CallResult {
@@ -320,6 +333,8 @@ pub enum Outcome {
     Reply(Vec<u8>),
     #[prost(message, tag = "7")]
     Failure(WireError),
+    #[prost(bytes, tag = "8")]
+    Part(Vec<u8>),
 }
 
 /// `telegraft.v1.HttpResponse`.

@@ -25,7 +25,7 @@ pub struct HttpRequest {
     pub headers: Vec<Header>,
     /// At most 1 MiB.
     pub body: Vec<u8>,
-    /// Time limit of one attempt; at most 5 minutes, and zero for 30 seconds.
+    /// How long the server may be silent; at most 5 minutes, and zero for 30 seconds.
     pub timeout: Duration,
     /// When the request is sent again.
     pub retry: Retry,
@@ -108,7 +108,7 @@ impl HttpRequest {
         }
     }
 
-    /// Sets the time limit of one attempt.
+    /// Sets how long the server may be silent, before its response and within it.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }

@@ -31,6 +31,7 @@ mod network;
 mod output;
 mod page;
 mod params;
+mod parts;
 mod random;
 mod replies;
 mod rows;
@@ -75,6 +76,7 @@ pub use page::{Cursor, Page, page_limit};
 #[doc(hidden)]
 pub use params::collect_params;
 pub use params::{OutOfRange, Params, ToParam};
+pub use parts::{HttpPart, ServerEvent};
 // Reexported for generated code and modules, so that a module depends only on this crate.
 pub use prost;
 pub use prost_types;

@@ -26,6 +26,8 @@ const HOST_MESSAGES: Record<string, Record<string, Type | string | [Type | strin
     response: "HttpResponse",
     reply: Type.BYTES,
     failure: "CallError",
+    part: Type.BYTES,
+    offset: Type.UINT64,
   },
   HttpResponse: { status: Type.UINT32, headers: ["HttpHeader"], body: Type.BYTES },
   HttpHeader: { name: Type.STRING, value: Type.STRING },

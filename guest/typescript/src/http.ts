@@ -55,7 +55,7 @@ export interface HttpRequest extends Content {
   url: string;
   /** The host adds `Idempotency-Key`, unless it is among them. */
   headers?: Readonly<Record<string, string | Secret>>;
-  /** Time limit of one attempt (30 s); at most 5 minutes. */
+  /** How long the server may be silent, before its response and within it (30 s); at most 5 minutes. */
   timeoutMs?: number;
   retry?: Retry;
 }

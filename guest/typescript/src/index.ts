@@ -14,6 +14,7 @@ export { Failure, StoreError, type Code, type StatusCode, type StatusDetail } fr
 export { files } from "./files.js";
 export { HttpResponse, secret, type HttpRequest, type Retry } from "./http.js";
 export { Module, ON_ALARM, ON_RESULT, type Method } from "./module.js";
+export type { HttpPart, ServerEvent } from "./parts.js";
 export { Status, answerWith, wait } from "./replies.js";
 export type { CallError, DropResult, HttpResult } from "./results.js";
 export { Store, type CheckedStore, type Param, type Row, type StoredFile, type Value } from "./store.js";

@@ -15,7 +15,8 @@ import { enter } from "./entry.js";
 import { Failure, NOT_YET, StoreError, UsageError } from "./failure.js";
 import { hostRequest, type HttpRequest } from "./http.js";
 import { MigrationRecords, checkMigrationNames } from "./migration-records.js";
-import { callbackFor, readResult, type DropResult, type HttpResult } from "./results.js";
+import { PARTS_HEADER, type HttpPart } from "./parts.js";
+import { callbackFor, readResult, type DropResult, type HttpResult, type ResultKind } from "./results.js";
 import { END_LOGINS_URL, type Callback, type Store } from "./store.js";
 import { STEP_KINDS, StepResponder, checkedStreamFunctions, type AnyStreamFunctions, type StepKind, type StreamStep } from "./streams.js";
 import type { CallName, CallRequest, CallResult, HandlerFor, Handlers, ValueFor } from "./types.js";
@@ -41,7 +42,7 @@ export const running: { module?: Pick<Module, "registry" | "methods">; context?:
 const DROP: Callee = { path: "telegraft.v1.Machines/Drop", input: EmptySchema, output: EmptySchema };
 
 /** What the host and tests use of a module, whatever its handlers are. */
-export type AnyModule<S extends Service = Service> = Omit<Module<S>, "http" | "call" | "dropMachine">;
+export type AnyModule<S extends Service = Service> = Omit<Module<S>, "http" | "httpInParts" | "call" | "dropMachine">;
 
 type AnyHandler = (store: Store, context: Context, request: object) => unknown;
 
@@ -294,6 +295,17 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
   }
 
   /**
+   * Like `http`, but the handler gets the response while it arrives, each `HttpPart` in a write of its own. Exactly one part, the
+   * last, has a `result`. If the handler throws on an earlier one, the call ends with the error ABORTED.
+   */
+  httpInParts<Name extends HandlerFor<H, HttpPart>>(store: Store, request: HttpRequest, handler: Name, ...value: ValueFor<H, Name>): void {
+    this.#handler(handler);
+    const sent = hostRequest(request);
+    sent.headers.push({ name: PARTS_HEADER, value: "true" });
+    store.sendRequest(sent, this.#callback(handler, value, { inParts: true }));
+  }
+
+  /**
    * Has the machine with this name apply a write if this one succeeds: exactly once, and after this machine's earlier calls of it.
    * `handler` and `value` are as for `http`.
    */
@@ -309,12 +321,12 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
       return;
     }
     const { path, input } = this.callee(method);
-    store.sendWrite(machine, path, encode(input, request), this.#callback(handler, value, path));
+    store.sendWrite(machine, path, encode(input, request), this.#callback(handler, value, { method: path }));
   }
 
   /** Drops a machine with its data, after this machine's earlier calls of it. Needs the permission `drop`. `handler` and `value` are as for `http`. */
   dropMachine<Name extends HandlerFor<H, DropResult> = never>(store: Store, machine: string, handler?: Name, ...value: ValueFor<H, Name>): void {
-    store.sendWrite(machine, DROP.path, new Uint8Array(), this.#callback(handler, value, DROP.path));
+    store.sendWrite(machine, DROP.path, new Uint8Array(), this.#callback(handler, value, { method: DROP.path }));
   }
 
   /** Ends all logins of the user with this principal in the machine's project, if this write succeeds. The user can sign in again. */
@@ -340,12 +352,12 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     return callee;
   }
 
-  #callback(handler: string | undefined, [value]: unknown[], path?: string): Callback | undefined {
+  #callback(handler: string | undefined, [value]: unknown[], kind: ResultKind = {}): Callback | undefined {
     if (handler === undefined) {
       return undefined;
     }
     this.#handler(handler);
-    return callbackFor(handler, value, path);
+    return callbackFor(handler, value, kind);
   }
 
   #handler(name: string): Handlers[string] {

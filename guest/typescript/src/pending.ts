@@ -20,8 +20,8 @@ export interface Retried {
   failure?: Failure;
 }
 
-/** A call that has not ended. */
-export type Outgoing = Made & Retried & { id: bigint; madeUs: bigint; outcome?: Outcome };
+/** A call that has not ended. Its handler has had `offset` bytes of the response in parts. */
+export type Outgoing = Made & Retried & { id: bigint; madeUs: bigint; outcome?: Outcome; offset?: number };
 
 /** What a test sees of any call. */
 export interface Pending extends Retried {

@@ -1,13 +1,14 @@
 // The results of calls, and the callbacks that ask for them.
 //
-// The value of a callback is JSON: `value` is the author's (see `values.ts`), and `method` is the path of a machine's method, which
-// gives the reply its type.
+// The value of a callback is JSON: `value` is the author's (see `values.ts`), `method` is the path of a machine's method, which
+// gives the reply its type, and `inParts` says that the handler takes an `HttpPart`.
 
 import { fromBinary, type DescMessage } from "@bufbuild/protobuf";
 
 import { CallResultSchema } from "./descriptors.js";
 import { STATUS_CODES, type StatusCode } from "./failure.js";
 import { HttpResponse } from "./http.js";
+import { HttpPart } from "./parts.js";
 import type { Callback } from "./store.js";
 import { toBytes, utf8 } from "./utf8.js";
 import { pack, unpack } from "./values.js";
@@ -40,22 +41,32 @@ export interface Outcome {
   response?: { status: number; headers: { name: string; value: string }[]; body: Uint8Array };
   reply?: Uint8Array;
   failure?: { code: number; message: string; mayHaveArrived: boolean };
+  part?: Uint8Array;
 }
 
-export function callbackFor(handler: string, value: unknown, method?: string): Callback {
-  return { handler, value: toBytes(utf8(JSON.stringify({ method, value: value === undefined ? value : pack(value) }))) };
+/** What a handler takes, unless that is an `HttpResult`. */
+export interface ResultKind {
+  method?: string;
+  inParts?: true;
 }
 
-export function contentOfCallback({ value }: Callback): { value: unknown; method?: string } {
+export function callbackFor(handler: string, value: unknown, kind: ResultKind): Callback {
+  return { handler, value: toBytes(utf8(JSON.stringify({ ...kind, value: value === undefined ? value : pack(value) }))) };
+}
+
+export function contentOfCallback({ value }: Callback): { value: unknown } & ResultKind {
   const content = JSON.parse(new TextDecoder().decode(value) || "{}");
-  return { value: unpack(content.value), method: content.method };
+  return { value: unpack(content.value), method: content.method, inParts: content.inParts };
 }
 
 /** The handler's name in a `telegraft.v1.CallResult`, and its arguments. `replyOf` finds the type of a method's reply. */
 export function readResult(bytes: Uint8Array, replyOf: (method: string) => DescMessage): { handler: string; value: unknown; result: object } {
-  const decoded = fromBinary(CallResultSchema, bytes) as unknown as Ended & Callback & Outcome;
-  const { id, failures, handler, response, reply = new Uint8Array(), failure } = decoded;
-  const { value, method = "" } = contentOfCallback(decoded);
+  const decoded = fromBinary(CallResultSchema, bytes) as unknown as Ended & Callback & Outcome & { offset: bigint };
+  const { id, failures, handler, response, reply = new Uint8Array(), failure, part = new Uint8Array(), offset } = decoded;
+  const { value, method = "", inParts } = contentOfCallback(decoded);
+  if (inParts && !response && !failure) {
+    return { handler, value, result: new HttpPart(offset === 0n, part) };
+  }
   let outcome;
   if (failure) {
     outcome = { error: { code: STATUS_CODES[failure.code] ?? "UNKNOWN", message: failure.message, mayHaveArrived: failure.mayHaveArrived } };
@@ -64,7 +75,14 @@ export function readResult(bytes: Uint8Array, replyOf: (method: string) => DescM
   } else {
     outcome = { reply: fromBinary(replyOf(method), reply) };
   }
-  return { handler, value, result: { id, failures, ...outcome } };
+  const result = { id, failures, ...outcome };
+  return { handler, value, result: inParts ? lastPart(result as HttpResult, offset) : result };
+}
+
+/** The part that ends a call. After an error, the earlier parts stay the beginning of one response. */
+function lastPart(result: HttpResult, offset: bigint): HttpPart {
+  const { response } = result;
+  return new HttpPart(response !== undefined && offset === 0n, response?.ok ? response.body : new Uint8Array(), result);
 }
 
 /** How `Module.dropMachine` has ended. */

@@ -344,6 +344,34 @@ export class Machine<S extends Service = Service> {
     this.#answer(id, responded(response));
   }
 
+  /**
+   * Gives the next part of a response to the handler of `httpInParts`: whole events or lines. `respond` then gives it the rest. If
+   * the handler throws, so does this, after the call has ended with ABORTED.
+   */
+  respondInPart({ id }: PendingRequest, body: string | Uint8Array): void {
+    this.#applyPart(id, new Uint8Array(Buffer.from(body)), this.store.calls.get(id)?.offset ?? 0);
+  }
+
+  /** Breaks off the attempt whose parts the handler has had, as a change of the leader does. The call stays pending. */
+  interrupt({ id }: PendingRequest): void {
+    this.#applyPart(id, new Uint8Array(), 0);
+  }
+
+  #applyPart(id: bigint, part: Uint8Array, offset: number): void {
+    const call = this.store.calls.get(id);
+    if (!call?.callback || call.outcome || !contentOfCallback(call.callback).inParts) {
+      throw new Error(`call ${id} does not wait for parts: it has its result, or was not made with httpInParts`);
+    }
+    const command = encode(CallResultSchema, { id, ...call.callback, part, offset: BigInt(offset) });
+    try {
+      this.#write(() => this.module.apply(this.store, this.#context(), ON_RESULT, command));
+    } catch (failure) {
+      this.#finish(id, failed("ABORTED", "the handler has failed on a part of the response", true));
+      throw failure;
+    }
+    call.offset = offset + part.length;
+  }
+
   /** Ends a call of a machine with a reply; otherwise as `respond`. */
   reply<Name extends CallName<S>>({ id, method }: PendingWrite<S, Name>, fields?: Fields<S, CallReply<S, Name>>): void {
     this.#answer(id, { reply: encode(this.module.callee(method).output, fields ?? {}) });
@@ -368,7 +396,7 @@ export class Machine<S extends Service = Service> {
   /** Applies the result of a call, and returns the failure of its handler. */
   #finish(id: bigint, outcome: Outcome, dueUs?: bigint): Failure | undefined {
     const call = this.store.calls.get(id)!;
-    const command = encode(CallResultSchema, { id, ...call.callback, failures: call.failures, ...outcome });
+    const command = encode(CallResultSchema, { id, ...call.callback, failures: call.failures, offset: BigInt(call.offset ?? 0), ...outcome });
     try {
       this.#write(() => call.callback && this.module.apply(this.store, this.#context(), ON_RESULT, command), dueUs);
       this.store.calls.delete(id);

@@ -181,6 +181,7 @@ pub use self::{
             CALLS_MAX, CallTotals,
             ledger::{Exchanges, Fact, Ledger, LedgerSnapshot},
             list::CallFilter,
+            parts::{PARTS_HEADER, wants_parts},
             peers::{origin_id, origin_in_same_cluster},
             pending::{DROP_METHOD, IDEMPOTENCY_KEY, is_drop, stream_of},
             routes::Route,

@@ -235,6 +235,8 @@ pub enum Operation {
     DamageBackup,
     /// Does nothing while clients wait for a lock and for jobs, renew a lease in a stream, and follow another stream
     Queue,
+    /// Does nothing while responses arrive in parts, from a server that breaks some of them off
+    StreamAnswers,
     /// Replaces all machines that pay each other, from a file or from scheduled backups
     RestoreShops,
     /// Replaces one of them by its backup
@@ -333,6 +335,7 @@ pub enum Feature {
     MendedBackup,
     ReportedUnfinishedRestore,
     ResumedFollower,
+    InterruptedAnswer,
 }
 
 impl Load {
@@ -376,7 +379,7 @@ impl Operation {
             O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks | O::BreakController => None,
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
-            O::BreakBucket | O::DamageBackup | O::Queue => None,
+            O::BreakBucket | O::DamageBackup | O::Queue | O::StreamAnswers => None,
             O::DeployMigration | O::UndoMigration | O::RestoreUnmigrated | O::RefuseDataLoss => None,
         }
     }
@@ -426,7 +429,7 @@ impl Operation {
     /// Whether it needs what came with feature level 13.
     fn needs_level_13(self) -> bool {
         matches!(self, Self::DeferMachine | Self::CancelDeploy | Self::RollingRestart | Self::MountLate)
-            || matches!(self, Self::SlowLinks | Self::BreakController | Self::Queue)
+            || matches!(self, Self::SlowLinks | Self::BreakController | Self::Queue | Self::StreamAnswers)
             || self.needs_bucket()
             || self.has_ledger()
     }
@@ -476,6 +479,7 @@ impl Plan {
                         || one.awaits_healing()
                         || one.rolls_back()))
                 || (self.no_deferrals && one.needs_level_13())
+                || (self.no_calls && one == Operation::StreamAnswers)
                 || ((self.no_calls || self.no_healing) && matches!(one, Operation::Certify | Operation::Evict))
                 || (self.no_calls && (one == HandOver || one.deploys() || one.load().is_some_and(Load::has_calls)))
         };

@@ -25,6 +25,8 @@ pub struct PendingCall {
     pub time_us: u64,
     /// Set if the call has a result, on which its handler has failed.
     pub failed: Option<FailedHandler>,
+    /// How many bytes of the response the handler has had in parts.
+    pub(super) offset: u64,
 }
 
 /// The attempts of a handler, which have all failed.
@@ -54,7 +56,7 @@ impl PendingCalls {
         for OutgoingCall { callee, handler, value } in made {
             self.last_id += 1;
             let id = self.last_id;
-            self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None });
+            self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None, offset: 0 });
         }
     }
 
@@ -90,6 +92,7 @@ impl PendingCalls {
 impl PendingCall {
     /// The command for the handler; `None` if the call has none.
     pub(super) fn result(&self, outcome: &Outcome) -> Option<CallResult> {
-        Some(CallResult { handler: self.handler.clone()?, value: self.value.clone(), outcome: Some(outcome.clone()) })
+        let handler = self.handler.clone()?;
+        Some(CallResult { handler, value: self.value.clone(), outcome: Some(outcome.clone()), offset: self.offset })
     }
 }

@@ -11,9 +11,10 @@ use super::{
     live::{self, Event, EventsAndAlarms, PendingAlarm, Subscriber},
 };
 use crate::{
-    CallError, Caller, Code, Command, Context, Downgrade, Failure, HttpResponse, MemoryStore, Module, ON_ALARM,
+    CallError, Callee, Caller, Code, Command, Context, Downgrade, Failure, HttpResponse, MemoryStore, Module, ON_ALARM,
     ON_RESULT, Query, Question, Status, Stream,
     calls::Outcome,
+    parts::PARTS_HEADER,
     random::mix,
     sqlite::wishes::{CallKind, ReadCall},
 };
@@ -287,6 +288,26 @@ impl<M: Module> TestMachine<M> {
         self.end_call(id, response.into())
     }
 
+    /// Gives the next part of a response to the handler of [`Command::http_in_parts`]: whole events or lines.
+    /// [`TestMachine::respond`] then gives it the rest.
+    ///
+    /// # Errors
+    ///
+    /// NOT_FOUND if no such call waits for parts. Otherwise the handler's failure: as on a host, the call then ends
+    /// with ABORTED, and the handler gets that error.
+    pub fn respond_in_part(&mut self, id: u64, body: impl Into<Vec<u8>>) -> Result<(), Failure> {
+        self.apply_part(id, body.into(), false)
+    }
+
+    /// Breaks off the attempt whose parts the handler has had, as a change of the leader does. The call stays pending.
+    ///
+    /// # Errors
+    ///
+    /// As [`TestMachine::respond_in_part`].
+    pub fn interrupt(&mut self, id: u64) -> Result<(), Failure> {
+        self.apply_part(id, Vec::new(), true)
+    }
+
     /// Ends the call of another machine with a reply, and runs its handler.
     ///
     /// # Errors
@@ -441,6 +462,29 @@ impl<M: Module> TestMachine<M> {
         let call = if is_waiting { self.calls.pending.remove(&id) } else { None };
         let call = call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for a result")))?;
         self.run_result_handler(call, outcome)
+    }
+
+    /// Runs the handler of a pending call with a part, which may begin another attempt.
+    fn apply_part(&mut self, id: u64, body: Vec<u8>, is_new_attempt: bool) -> Result<(), Failure> {
+        let wants_parts = |call: &&PendingCall| match &call.callee {
+            Callee::Http(request) => request.header(PARTS_HEADER).is_some(),
+            Callee::Machine { .. } => false,
+        };
+        let call = self.calls.unanswered(id).filter(wants_parts).cloned();
+        let mut call = call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for parts")))?;
+        if is_new_attempt {
+            call.offset = 0;
+        }
+        let next_offset = call.offset + body.len() as u64;
+        let Some(command) = call.result(&Outcome::Part(body)).map(|part| part.encode_to_vec()) else { return Ok(()) };
+        if let Err(failure) = self.without_caller(|store, context| M::apply(store, context, ON_RESULT, &command)) {
+            let message = "the handler has failed on a part of the response".to_owned();
+            // If the handler fails on this too, the result stays, and `calls` shows that.
+            let _ = self.fail(id, CallError { code: Code::Aborted, message, may_have_arrived: true });
+            return Err(failure);
+        }
+        self.calls.pending.insert(id, PendingCall { offset: next_offset, ..call });
+        Ok(())
     }
 
     /// Runs the handler of a call that is no longer among the pending ones. Puts it back if the handler fails.

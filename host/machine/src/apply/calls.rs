@@ -2,6 +2,8 @@
 //!
 //! A result counts only if its call is pending, and its entry removes the call. So it is applied once, however many
 //! leaders propose it. If its handler fails, it is kept, and retried like an alarm.
+//!
+//! A part of a response takes the same way to the handler, but leaves its call pending.
 
 use std::sync::Arc;
 
@@ -10,7 +12,7 @@ use prost::Message as _;
 use telegraft_ports::{CallAbort, MachineFault, Outcome};
 use telegraft_proto::{
     internal::{AmendCalls, EndCalls, EndedCall, SetRoute, command::Body},
-    v1::{CallError, CallResult, CallState, ChangedCalls, OutgoingCall, call_result},
+    v1::{CallError, CallResult, CallState, ChangedCalls, OutgoingCall, ResponsePosition, call_result},
 };
 
 use crate::{
@@ -20,7 +22,7 @@ use crate::{
     },
     state::{
         attempts::Attempts,
-        calls::{Calls, list::CallFilter, pending::stream_of, results::UnhandledResult},
+        calls::{Calls, list::CallFilter, parts::is_next_part, pending::stream_of, results::UnhandledResult},
         published::CallChange,
     },
 };
@@ -30,6 +32,9 @@ const CHANGED_MAX: usize = 1_000;
 /// The gRPC code of a canceled call. Handlers get the code and the message, so changing either changes results.
 const CANCELED_CODE: u32 = 1;
 const CANCELED_MESSAGE: &str = "an operator has canceled the call";
+/// The same for a call whose handler has failed on a part of the response.
+const ABORTED_CODE: u32 = 10;
+const ABORTED_MESSAGE: &str = "the handler has failed on a part of the response";
 
 impl Core {
     /// Creates the tables for calls, unless they exist.
@@ -94,12 +99,16 @@ impl Core {
 
     /// If the open entry runs a handler, removes the pending call or the stored result, and returns what the handler
     /// gets. The removal comes first, so that the handler may use the room that it frees under the limit of the data.
+    /// For a part of a response, nothing is removed.
     pub(super) fn begin_result(
         &mut self,
         batch: &mut Batch,
         body: &Body,
     ) -> Result<Option<UnhandledResult>, MachineFault> {
         let Some(result) = self.result_to_handle(batch.state(), body, batch.meta().time_us)? else { return Ok(None) };
+        if result.is_part() {
+            return Ok(Some(result));
+        }
         if let Body::EndCalls(EndCalls { calls }) = body {
             calls.iter().try_for_each(|only| self.note_answer(batch, &result.call, only))?;
             self.remove_call(batch, &result.call)?;
@@ -114,13 +123,18 @@ impl Core {
     /// for another attempt, or parked. Returns the entry's outcome: the handler's rejection, or the call's number as
     /// the reply.
     pub(super) fn end_result(
-        &self,
+        &mut self,
         batch: &mut Batch,
         result: UnhandledResult,
         outcome: Outcome,
     ) -> Result<Outcome, MachineFault> {
         let index = batch.meta().applied;
         let call = result.call.id;
+        if let call_result::Outcome::Part(part) = &result.outcome {
+            let offset = result.position.offset.saturating_add(part.len() as u64);
+            let next_part = ResponsePosition { offset, ..result.position };
+            return self.end_part(batch, result.call, next_part, outcome);
+        }
         let Err(rejection) = outcome else { return Ok(Ok(call.to_string().into())) };
         let attempts = Attempts::after_failure(result.failures, batch.meta().time_us, &rejection);
         let grown = batch.calls_mut().keep_result(self.conn()?, result, &attempts)?;
@@ -133,6 +147,26 @@ impl Core {
         Ok(Err(rejection))
     }
 
+    /// Like [`Self::end_result`], for a part of a response. If the handler has failed, the call ends with a failure:
+    /// later parts would leave a gap, and another attempt would pay for a response on which the handler fails again.
+    fn end_part(
+        &mut self,
+        batch: &mut Batch,
+        call: OutgoingCall,
+        next_part: ResponsePosition,
+        outcome: Outcome,
+    ) -> Result<Outcome, MachineFault> {
+        if outcome.is_err() {
+            let error = CallError { code: ABORTED_CODE, message: ABORTED_MESSAGE.to_owned(), may_have_arrived: true };
+            self.end_call(batch, UnhandledResult::failure(call, error))?;
+            return Ok(outcome);
+        }
+        let reply = call.id.to_string();
+        let grown = Calls::set_next_part(self.conn()?, call, next_part)?;
+        batch.grow_data(grown);
+        Ok(Ok(reply.into()))
+    }
+
     /// Ends calls without running a handler in this entry. If a call has a handler, its result is stored and is due at
     /// once. Failures are logged in one line.
     pub(super) fn end_calls(&mut self, batch: &mut Batch, end: &EndCalls) -> Result<Bytes, CallAbort> {
@@ -140,6 +174,8 @@ impl Core {
         for ended_call in &end.calls {
             let Some(result) = self.resolve_ended_call(batch.state(), ended_call)? else { continue };
             match &result.outcome {
+                // A part counts only in an entry of its own.
+                call_result::Outcome::Part(_) => continue,
                 call_result::Outcome::Failure(error) => {
                     failures.push((result.call.destination(), error.message.clone()))
                 }
@@ -160,13 +196,15 @@ impl Core {
     }
 
     /// Joins a result that a leader has proposed with its pending call. `None` if the result must be ignored: it is
-    /// malformed, the call is no longer pending, or the call failed for lack of a route and has one by now.
+    /// malformed, the call is no longer pending, the call failed for lack of a route and has one by now, or the result
+    /// does not fit the parts that the handler has had.
     fn resolve_ended_call(
         &self,
         now: &MemoryState,
         ended: &EndedCall,
     ) -> Result<Option<UnhandledResult>, MachineFault> {
-        let Ok(CallResult { id, outcome: Some(mut outcome), .. }) = CallResult::decode(ended.result.clone()) else {
+        let Ok(CallResult { id, outcome: Some(mut outcome), offset, .. }) = CallResult::decode(ended.result.clone())
+        else {
             return Ok(None);
         };
         let Some(call) = now.calls.read_without_body(self.conn()?, id)? else { return Ok(None) };
@@ -180,7 +218,12 @@ impl Core {
             }
             error.may_have_arrived = now.calls.may_have_arrived(id, route);
         }
-        Ok(Some(UnhandledResult { call, outcome, failures: 0 }))
+        let position = ResponsePosition { sender_index: ended.sender_index, attempt: ended.attempt, offset };
+        let result = UnhandledResult { call, outcome, failures: 0, position };
+        if (result.is_part() || offset > 0) && !is_next_part(&result.call, position) {
+            return Ok(None);
+        }
+        Ok(Some(result))
     }
 
     /// Removes a pending call. If the call has a handler, stores its result, which is due at once.
@@ -254,7 +297,7 @@ impl Core {
         let route = stream_of(&call).map(|stream| Calls::route(conn, stream)).transpose()?;
         let may_have_arrived = route.is_none_or(|route| calls.may_have_arrived(id, route));
         let error = CallError { code: CANCELED_CODE, message: CANCELED_MESSAGE.to_owned(), may_have_arrived };
-        self.end_call(batch, UnhandledResult { call, outcome: call_result::Outcome::Failure(error), failures: 0 })
+        self.end_call(batch, UnhandledResult::failure(call, error))
     }
 
     /// Applies an operator's release of a held machine: its calls may be sent for as long as the machine has this

@@ -87,7 +87,7 @@ impl Lane {
         self.sent_through = self.sent_through.max(shipment.slots.last().map_or(0, |slot| slot.id));
         for result in reply.results {
             let id = CallResult::decode(result.clone()).map_or(0, |result| result.id);
-            self.record_result(id, EndedCall { result, lacks_route: false, receiver: reply.receiver }, results);
+            self.record_result(id, EndedCall { result, receiver: reply.receiver, ..EndedCall::default() }, results);
         }
         if reply.closed {
             self.closed = Some((shipment.stream, shipment.route.generation));
@@ -250,7 +250,7 @@ impl Lanes {
                         EndedCall {
                             result: encode_result(id, code.failure(&why, false)),
                             lacks_route: true,
-                            receiver: 0,
+                            ..EndedCall::default()
                         },
                         results,
                     );

@@ -16,6 +16,7 @@
 //! | `slot`, `ready_queue` | a call that may have to be read; which destination is served next |
 //! | `attempt`, `retries` | how an attempt has ended; whether and when another one follows, also for webhooks |
 //! | `results` | the results that wait for their entries |
+//! | `parts` | the responses that are passed on in parts |
 //! | `requests` | HTTP calls: their outcomes, their limits, and servers that are down |
 //! | `shipment` | one batch for another machine: what is done with it, its entries there, and what their outcomes mean |
 //! | `dropping` | which machine a drop removes, if any |
@@ -25,6 +26,7 @@
 pub(crate) mod attempt;
 pub(crate) mod dropping;
 pub(crate) mod lanes;
+mod parts;
 mod ready_queue;
 pub(crate) mod requests;
 pub(crate) mod results;

@@ -9,16 +9,18 @@ use std::{
     sync::Arc,
 };
 
+use bytes::Bytes;
 use telegraft_proto::{
-    internal::{CallAttempts, EndedCall},
+    internal::CallAttempts,
     v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingRequest, call_result::Outcome},
 };
 use telegraft_raft::Index;
 
 use super::{
     attempt::Attempt,
+    parts::OpenResponses,
     ready_queue::ReadyQueue,
-    results::{FailureCode, ResultQueue, encode_result},
+    results::{FailureCode, ResultQueue},
     retries::RetryState,
     slot::Slot,
 };
@@ -153,16 +155,28 @@ impl Destination {
 }
 
 /// The pending HTTP calls of a machine.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Requests {
     calls: BTreeMap<u64, PendingRequest>,
     destinations: BTreeMap<Arc<str>, Destination>,
     /// The destinations of the attempts that are under way, by their calls, which may have ended meanwhile.
     in_flight: BTreeMap<u64, Arc<str>>,
     turns: ReadyQueue,
+    open_responses: OpenResponses,
 }
 
 impl Requests {
+    /// Those of a sender whose own calls begin at `sender_index`.
+    pub fn new(sender_index: Index) -> Self {
+        Self {
+            calls: BTreeMap::new(),
+            destinations: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            turns: ReadyQueue::default(),
+            open_responses: OpenResponses::new(sender_index),
+        }
+    }
+
     /// Adds a call that is due now. With `is_foreign`, another leader may have sent it.
     pub fn add(&mut self, call: &OutgoingCall, request: &OutgoingRequest, is_foreign: bool, now_us: u64) {
         let name = call.destination();
@@ -188,6 +202,7 @@ impl Requests {
     /// Forgets a call that is no longer pending. An attempt that is under way is not canceled.
     pub fn remove(&mut self, id: u64, now_us: u64) {
         let Some(waiting) = self.calls.remove(&id) else { return };
+        self.open_responses.close(id);
         if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
             destination.due.remove(&(waiting.due_us, id));
         }
@@ -251,6 +266,20 @@ impl Requests {
         None
     }
 
+    /// Queues the next part of the response to an attempt. Returns false if the call is no longer pending.
+    pub fn add_part(&mut self, id: u64, part: Bytes, results: &mut ResultQueue) -> bool {
+        let is_pending = self.calls.contains_key(&id);
+        if is_pending && !part.is_empty() {
+            results.push(self.open_responses.next_part(id, part), true);
+        }
+        is_pending
+    }
+
+    /// Queues the notice that the parts which a call's handler has had are void.
+    pub fn interrupt_parts(&mut self, id: u64, results: &mut ResultQueue) {
+        results.push(self.open_responses.interruption(id), true);
+    }
+
     /// Records how an attempt has ended. The call either ends, with its result in `results`, or waits for its next
     /// attempt.
     pub fn finish_attempt(&mut self, id: u64, attempt: Attempt, results: &mut ResultQueue, now_us: u64) {
@@ -268,10 +297,15 @@ impl Requests {
     fn conclude(&mut self, id: u64, outcome: Option<Outcome>, results: &mut ResultQueue) {
         let Some(waiting) = self.calls.get(&id) else { return };
         if let Some(outcome) = outcome {
-            results.push(EndedCall { result: encode_result(id, outcome), ..EndedCall::default() }, waiting.has_handler);
+            results.push(self.open_responses.result(id, outcome), waiting.has_handler);
             self.calls.remove(&id);
-        } else if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
+            return;
+        }
+        if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
             destination.due.insert((waiting.due_us, id));
+        }
+        if self.open_responses.close(id) {
+            self.interrupt_parts(id, results);
         }
     }
 

@@ -19,6 +19,9 @@ const ENTRY_BYTES_MAX: usize = 256 << 10;
 /// Number of entries, and their size in bytes, above which no more calls are sent.
 const ENTRIES_MAX: usize = 4_096;
 const BYTES_MAX: usize = 16 << 20;
+/// Number of waiting entries, and their size in bytes, from which parts of responses are held back.
+const PARTS_BACKLOG_ENTRIES: usize = 64;
+const PARTS_BACKLOG_BYTES: usize = 4 << 20;
 /// The pause after entries that were not applied, in microseconds.
 const PAUSE_US: u64 = 100_000;
 
@@ -86,6 +89,11 @@ impl ResultQueue {
     /// Whether so many results wait that no more calls should be sent.
     pub fn is_full(&self) -> bool {
         self.entries.len() >= ENTRIES_MAX || self.bytes() >= BYTES_MAX
+    }
+
+    /// Whether the machine keeps up, so that a further part would not wait long.
+    pub fn has_room_for_parts(&self) -> bool {
+        self.entries.len() < PARTS_BACKLOG_ENTRIES && self.bytes() < PARTS_BACKLOG_BYTES
     }
 
     /// The size of all results, also of those that are being proposed.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::{
     internal::{CallAttempts, EndCalls},
@@ -62,14 +63,13 @@ impl Sender {
         routes: BTreeMap<u64, Route>,
         inherited_through: u64,
     ) -> Self {
-        let (requests, results, at_hand) = Default::default();
         Self {
             start_index,
             own_from,
-            requests,
+            requests: Requests::new(own_from),
             lanes: Lanes::new(routes, inherited_through),
-            results,
-            cached_calls: at_hand,
+            results: ResultQueue::default(),
+            cached_calls: BTreeMap::new(),
             cached_bytes: 0,
             is_paused: false,
             last_clock_us: 0,
@@ -83,6 +83,10 @@ impl Sender {
             Some(Target::Request(request)) => self.requests.add(call, request, is_foreign, now_us),
             Some(Target::Write(write)) => self.lanes.add(call, write, is_foreign, now_us),
             None => {}
+        }
+        // An earlier sender's attempt has ended with that sender.
+        if call.next_part.is_some_and(|position| position.offset > 0) {
+            self.requests.interrupt_parts(call.id, &mut self.results);
         }
     }
 
@@ -164,6 +168,19 @@ impl Sender {
     pub fn next_us(&self) -> Option<u64> {
         let sending_us = if self.may_send() { [self.lanes.next_us(), self.requests.next_us()] } else { [None, None] };
         sending_us.into_iter().flatten().chain(self.results.next_us()).min()
+    }
+
+    /// Whether a driver should pass on parts of responses now. If not, it lets them wait, and asks again.
+    #[must_use]
+    pub fn has_room_for_parts(&self) -> bool {
+        !self.is_paused && self.results.has_room_for_parts()
+    }
+
+    /// Reports the next part of the response to a [`Task::Request`] whose call [wants parts](crate::wants_parts). The
+    /// response that ends the task then has only the rest of the body. Returns false if the call is no longer pending,
+    /// so that the attempt can be given up.
+    pub fn add_part(&mut self, id: u64, part: Bytes) -> bool {
+        self.requests.add_part(id, part, &mut self.results)
     }
 
     /// Reports the end of a [`Task::Request`].

@@ -26,6 +26,7 @@ mod live_reads;
 mod migrations;
 mod modules;
 mod pages;
+mod parts;
 mod probe;
 mod reading;
 mod recorded;

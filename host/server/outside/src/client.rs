@@ -86,6 +86,19 @@ pub enum Failure {
         humantime::format_duration(*.1)
     )]
     Unfinished(StatusCode, Duration),
+    /// The request has arrived, and the server has fallen silent for so long during the body of its response.
+    #[error(
+        "the server has answered with {}, but has then sent nothing for {}",
+        .0,
+        humantime::format_duration(*.1)
+    )]
+    Stalled(StatusCode, Duration),
+    /// The request has arrived, and its response was still arriving after the longest time that one may take.
+    #[error("the response has not ended within {}, which is the most", humantime::format_duration(*.0))]
+    Endless(Duration),
+    /// The request has arrived, and the parts of its response have more than so many bytes in all.
+    #[error("the parts of the response have more than {0} bytes")]
+    TooManyParts(u64),
     /// The request has arrived, and its response exceeds a bound. It has this status, unless its headers could not be
     /// read.
     #[error(
@@ -107,7 +120,7 @@ pub struct Attempt {
     pub headers: HeaderMap,
     /// The body.
     pub body: Bytes,
-    /// Time limit, from connecting to the end of the response.
+    /// Time limit, from connecting to the end of the response. For a module's request, it limits only each silence.
     pub timeout: Duration,
     /// The addresses that it may be sent to.
     pub reach: Reach,
@@ -185,16 +198,11 @@ impl Client {
     ///
     /// If there is no complete response.
     pub async fn send(&self, attempt: Attempt) -> Result<Response, Failure> {
-        self.send_within_budget(attempt, |_| async {}).await
+        self.begin(attempt).await?.read_whole(|_| async {}).await
     }
 
-    /// Like [`Self::send`], but accounts for the memory of a large response. Before it reads such a body, it awaits
-    /// `reserve_memory` with the number of bytes that it needs. That wait does not count toward the attempt's timeout.
-    pub async fn send_within_budget<F: Future<Output = ()>>(
-        &self,
-        attempt: Attempt,
-        reserve_memory: impl Fn(u64) -> F,
-    ) -> Result<Response, Failure> {
+    /// Sends a request once, and returns as soon as the status and the headers have arrived.
+    pub(crate) async fn begin(&self, attempt: Attempt) -> Result<ArrivingResponse, Failure> {
         let Attempt { method, url, mut headers, body, timeout, reach, wants_content } = attempt;
         // RFC 9110, 8.6. The library sends no length for an empty body.
         if body.is_empty() && ![Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(&method) {
@@ -203,39 +211,20 @@ impl Client {
         let pool = self.pool_for(&url, reach).await?;
         let deadline = Instant::now() + timeout;
         let sending = pool.request(method, url).headers(headers).body(body).send();
-        let mut reply = before_deadline(deadline, timeout, sending).await?;
+        let reply = timeout_at(deadline.into(), sending).await.map_err(|_| Failure::TimedOut(timeout))?;
+        let reply = reply.map_err(classify_error)?;
         let status = reply.status();
         let retry_after = parse_retry_after(reply.headers(), SystemTime::now());
-        let mut response = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
-        if !wants_content {
-            let mut skipped_bytes = 0;
-            while skipped_bytes < SKIPPED_BYTES_MAX
-                && let Ok(Some(chunk)) = before_deadline(deadline, timeout, reply.chunk()).await
-            {
-                skipped_bytes += chunk.len();
+        let mut head = Response { status, headers: Vec::new(), body: Bytes::new(), retry_after };
+        if wants_content {
+            let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into();
+            head.headers = reply.headers().iter().map(|(name, value)| (name.to_string(), text(value))).collect();
+            let header_bytes: usize = head.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+            if header_bytes > HEADERS_BYTES_MAX || head.headers.len() > HEADERS_MAX {
+                return Err(Failure::TooLarge(Some(status)));
             }
-            return Ok(response);
         }
-        let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into();
-        response.headers = reply.headers().iter().map(|(name, value)| (name.to_string(), text(value))).collect();
-        let header_bytes: usize = response.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-        if header_bytes > HEADERS_BYTES_MAX || response.headers.len() > HEADERS_MAX {
-            return Err(Failure::TooLarge(Some(status)));
-        }
-        let has_reserved;
-        (response.body, has_reserved) =
-            read_body(reply, !response.codings().is_empty(), deadline, timeout, &reserve_memory).await?;
-        if !response.is_compressed() {
-            return Ok(response);
-        }
-        // A small compressed body needed no reservation so far, but may expand to a large one.
-        if !has_reserved
-            && codings::decompress(&response.body, &response.codings(), SMALL_BODY_BYTES as usize)
-                == Err(DecompressError::TooLarge)
-        {
-            reserve_memory(BODY_BYTES_MAX as u64).await;
-        }
-        spawn_blocking(move || response.decompressed()).await.map_err(|error| Failure::Broken(error.to_string()))?
+        Ok(ArrivingResponse { head, reply, wants_content, timeout, deadline, overall_limit: None })
     }
 
     /// The connection pool for a request to this URL. Use it for no other server, because only this URL was checked.
@@ -282,53 +271,122 @@ impl Client {
     }
 }
 
-/// Waits for a step of an attempt, until the attempt's `deadline`. The failure quotes its whole `timeout`.
-async fn before_deadline<T>(
-    deadline: Instant,
-    timeout: Duration,
-    step: impl Future<Output = reqwest::Result<T>>,
-) -> Result<T, Failure> {
-    timeout_at(deadline.into(), step).await.map_err(|_| Failure::TimedOut(timeout))?.map_err(classify_error)
+/// The longest time that a body may take, and when that is over.
+#[derive(Clone, Copy)]
+struct OverallLimit {
+    time: Duration,
+    ends_at: Instant,
 }
 
-/// Reads a response's body. Also returns whether it has called `reserve_memory`, which it does once if the body is
-/// large.
-async fn read_body<F: Future<Output = ()>>(
-    mut reply: reqwest::Response,
-    is_compressed: bool,
-    mut deadline: Instant,
+/// A response whose body has yet to be read.
+pub(crate) struct ArrivingResponse {
+    /// The response without its body.
+    pub head: Response,
+    reply: reqwest::Response,
+    wants_content: bool,
+    /// That of the attempt.
     timeout: Duration,
-    reserve_memory: impl Fn(u64) -> F,
-) -> Result<(Bytes, bool), Failure> {
-    let too_large = Failure::TooLarge(Some(reply.status()));
-    let content_length = reply.content_length();
-    if content_length > Some(BODY_BYTES_MAX as u64) {
-        return Err(too_large);
+    /// When the timeout is over.
+    deadline: Instant,
+    /// If this is set, the timeout begins again with each chunk.
+    overall_limit: Option<OverallLimit>,
+}
+
+impl ArrivingResponse {
+    /// Lets the attempt's timeout limit only the server's silence. The whole body may then take `time_max`.
+    pub fn limit_only_silence(&mut self, time_max: Duration) {
+        let now = Instant::now();
+        self.deadline = now + self.timeout;
+        self.overall_limit = Some(OverallLimit { time: time_max, ends_at: now + time_max });
     }
-    let mut body = Vec::new();
-    let mut has_reserved = false;
-    loop {
-        if !has_reserved && content_length.unwrap_or(body.len() as u64) > SMALL_BODY_BYTES {
-            // The final size is known only for an uncompressed body with a `Content-Length`.
-            let needed_bytes = match content_length {
-                Some(length) if !is_compressed => length,
-                _ => BODY_BYTES_MAX as u64,
-            };
-            let started_at = Instant::now();
-            reserve_memory(needed_bytes).await;
-            deadline += started_at.elapsed();
-            has_reserved = true;
-        }
-        let chunk = match before_deadline(deadline, timeout, reply.chunk()).await {
-            Ok(Some(chunk)) => chunk,
-            Ok(None) => return Ok((body.into(), has_reserved)),
-            Err(Failure::TimedOut(_)) => return Err(Failure::Unfinished(reply.status(), timeout)),
-            Err(failure) => return Err(failure),
+
+    /// Whether the body has a content coding.
+    pub fn is_compressed(&self) -> bool {
+        !self.head.codings().is_empty()
+    }
+
+    /// Waits for the next bytes of the body; `None` at its end. No bytes are lost if the future is dropped.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
+        let deadline = self.overall_limit.map_or(self.deadline, |limit| limit.ends_at.min(self.deadline));
+        let Ok(chunk) = timeout_at(deadline.into(), self.reply.chunk()).await else {
+            return Err(match self.overall_limit {
+                Some(limit) if limit.ends_at == deadline => Failure::Endless(limit.time),
+                Some(_) => Failure::Stalled(self.head.status, self.timeout),
+                None => Failure::Unfinished(self.head.status, self.timeout),
+            });
         };
-        if body.len() + chunk.len() > BODY_BYTES_MAX {
+        if self.overall_limit.is_some() {
+            self.deadline = Instant::now() + self.timeout;
+        }
+        chunk.map_err(classify_error)
+    }
+
+    /// Waits for something in this host, without reading. That time does not count toward the attempt's timeout.
+    pub async fn wait_for_host(&mut self, wait: impl Future<Output = ()>) {
+        let started_at = Instant::now();
+        wait.await;
+        self.deadline += started_at.elapsed();
+    }
+
+    /// Reads the body, and decompresses it. Before it reads a large one, it awaits `reserve_memory` with the number of
+    /// bytes that it needs.
+    pub async fn read_whole<F: Future<Output = ()>>(
+        mut self,
+        reserve_memory: impl Fn(u64) -> F,
+    ) -> Result<Response, Failure> {
+        if !self.wants_content {
+            let mut skipped_bytes = 0;
+            while skipped_bytes < SKIPPED_BYTES_MAX
+                && let Ok(Some(chunk)) = self.next_chunk().await
+            {
+                skipped_bytes += chunk.len();
+            }
+            return Ok(self.head);
+        }
+        let (body, has_reserved) = self.read_body(&reserve_memory).await?;
+        let response = Response { body, ..self.head };
+        if !response.is_compressed() {
+            return Ok(response);
+        }
+        // A small compressed body needed no reservation so far, but may expand to a large one.
+        if !has_reserved
+            && codings::decompress(&response.body, &response.codings(), SMALL_BODY_BYTES as usize)
+                == Err(DecompressError::TooLarge)
+        {
+            reserve_memory(BODY_BYTES_MAX as u64).await;
+        }
+        spawn_blocking(move || response.decompressed()).await.map_err(|error| Failure::Broken(error.to_string()))?
+    }
+
+    /// Reads the body as it is. Also returns whether it has called `reserve_memory`, which it does once if the body is
+    /// large.
+    async fn read_body<F: Future<Output = ()>>(
+        &mut self,
+        reserve_memory: impl Fn(u64) -> F,
+    ) -> Result<(Bytes, bool), Failure> {
+        let too_large = Failure::TooLarge(Some(self.head.status));
+        let content_length = self.reply.content_length();
+        if content_length > Some(BODY_BYTES_MAX as u64) {
             return Err(too_large);
         }
-        body.extend_from_slice(&chunk);
+        let mut body = Vec::new();
+        let mut has_reserved = false;
+        loop {
+            if !has_reserved && content_length.unwrap_or(body.len() as u64) > SMALL_BODY_BYTES {
+                // The final size is known only for an uncompressed body with a `Content-Length`.
+                let needed_bytes = match content_length {
+                    Some(length) if !self.is_compressed() => length,
+                    _ => BODY_BYTES_MAX as u64,
+                };
+                self.wait_for_host(reserve_memory(needed_bytes)).await;
+                has_reserved = true;
+            }
+            let Some(chunk) = self.next_chunk().await? else { return Ok((body.into(), has_reserved)) };
+            if body.len() + chunk.len() > BODY_BYTES_MAX {
+                return Err(too_large);
+            }
+            body.extend_from_slice(&chunk);
+        }
     }
 }
 

@@ -21,9 +21,12 @@ use crate::{
     destinations::{Pattern, is_loopback},
     keys::{Keys, missing_key_message},
     oauth::{OAuthClient, TokenCache},
+    parts::{self, PartSink},
     redaction::Redaction,
 };
 
+/// The longest time that the body of a response to a module may take, if the server is never silent for long.
+const BODY_TIME_MAX: Duration = Duration::from_mins(30);
 /// Maximum length of a name that a failure repeats, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 300;
 /// Headers that a module may not set. With them, a request could reach another server than its URL names, or pass for
@@ -55,7 +58,7 @@ pub struct Request {
     pub headers: Vec<Header>,
     /// The body.
     pub body: Bytes,
-    /// Time limit of the attempt.
+    /// How long the server may be silent, before its response and within it.
     pub timeout: Duration,
 }
 
@@ -75,6 +78,8 @@ pub struct AllowedRequest {
     redaction: Redaction,
     /// The OAuth clients whose access tokens are filled in when the request is sent, each with the token's place.
     oauth_clients: Vec<(SecretSlot, OAuthClient)>,
+    /// If this is set, it limits the time of the response's body, and the attempt's timeout limits only silence.
+    body_time_max: Option<Duration>,
 }
 
 /// A header of a request, or a parameter of its query, whose value may end in a secret.
@@ -110,23 +115,36 @@ fn invalid_header(name: &str) -> Failure {
     invalid(&format!("header {:?}", truncate_text(name, NAME_BYTES_SHOWN_MAX)))
 }
 
+/// Asks the server not to compress its response, whatever the module has asked for.
+fn ask_for_plain_body(attempt: &mut Attempt) -> Result<(), Failure> {
+    let plain = HeaderValue::from_static("identity");
+    attempt.headers.try_insert(ACCEPT_ENCODING, plain).map(drop).map_err(|_| invalid("number of headers"))
+}
+
 impl AllowedRequest {
     /// A request whose URL an operator has given, so it needs no destination.
     pub fn unguarded(attempt: Attempt) -> Self {
-        Self { attempt, redaction: Redaction::default(), oauth_clients: Vec::new() }
+        Self { attempt, redaction: Redaction::default(), oauth_clients: Vec::new(), body_time_max: None }
     }
 
-    /// Sends the request, and removes its secrets from the outcome. See [`Client::send_within_budget`] for
-    /// `reserve_memory`.
+    /// Sends the request, and removes its secrets from the outcome. Before it reads a large body, it awaits
+    /// `reserve_memory` with the number of bytes that it needs.
+    ///
+    /// A `sink` gets the body of a success in parts, and the response then has only the rest. A body that the server
+    /// has compressed against the request's wish is read whole.
     ///
     /// If the server answers 401 to a cached access token, the request is sent once more, with a new token.
     pub(crate) async fn send<F: Future<Output = ()>>(
         self,
         client: &Client,
         tokens: &TokenCache,
+        sink: Option<&dyn PartSink>,
         reserve_memory: impl Fn(u64) -> F,
     ) -> Result<Response, Failure> {
-        let Self { attempt, mut redaction, oauth_clients: logins } = self;
+        let Self { mut attempt, mut redaction, oauth_clients: logins, body_time_max } = self;
+        if sink.is_some() {
+            ask_for_plain_body(&mut attempt)?;
+        }
         let mut refused_tokens = Vec::new();
         let outcome = loop {
             let is_first_try = refused_tokens.is_empty();
@@ -141,7 +159,20 @@ impl AllowedRequest {
                 }
             }
             let may_retry = is_first_try && !cached_tokens.is_empty();
-            match client.send_within_budget(attempt, &reserve_memory).await {
+            let mut response = match client.begin(attempt).await {
+                Ok(response) => response,
+                Err(failure) => break Err(failure),
+            };
+            if let Some(time_max) = body_time_max {
+                response.limit_only_silence(time_max);
+            }
+            if let Some(sink) = sink
+                && response.head.status.is_success()
+                && !response.is_compressed()
+            {
+                break parts::read(response, &redaction, sink, &reserve_memory).await;
+            }
+            match response.read_whole(&reserve_memory).await {
                 Ok(response) if may_retry && response.status == StatusCode::UNAUTHORIZED => {
                     refused_tokens = cached_tokens;
                 }
@@ -172,7 +203,8 @@ impl Guard<'_> {
         let timeout = request.timeout;
         let mut allowed =
             AllowedRequest::unguarded(Attempt { method, url, headers, body, timeout, reach, wants_content: true });
-        let AllowedRequest { attempt, redaction, oauth_clients: logins } = &mut allowed;
+        allowed.body_time_max = Some(BODY_TIME_MAX);
+        let AllowedRequest { attempt, redaction, oauth_clients: logins, .. } = &mut allowed;
         for Header { name, value, secret } in &request.headers {
             let header_name = name.parse().ok().filter(|name| !RESERVED_HEADERS.contains(name));
             let place = SecretSlot { name: header_name.ok_or_else(|| invalid_header(name))?, prefix: value.clone() };
@@ -187,8 +219,7 @@ impl Guard<'_> {
         }
         if !redaction.is_empty() || !logins.is_empty() {
             // A secret would not be found in a coding that this host cannot unpack.
-            let plain = HeaderValue::from_static("identity");
-            attempt.headers.try_insert(ACCEPT_ENCODING, plain).map_err(|_| invalid("number of headers"))?;
+            ask_for_plain_body(attempt)?;
         }
         Ok(allowed)
     }

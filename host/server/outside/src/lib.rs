@@ -11,6 +11,7 @@
 //! | `keys` | the file with the keys, and the encryption of secrets |
 //! | `redaction` | the removal of secrets from responses |
 //! | `codings` | the unpacking of compressed responses |
+//! | `parts` | the cutting of a response into parts, while it arrives |
 //! | `oauth` | the access tokens of OAuth clients |
 //! | `guarded` | a module's request, checked and completed by the directory's rules |
 //! | `shares` | how machines share a bounded amount |
@@ -27,6 +28,7 @@ pub mod guarded;
 pub mod keys;
 mod lookups;
 pub mod oauth;
+pub mod parts;
 pub mod redaction;
 pub mod sender;
 pub mod shares;

@@ -120,10 +120,8 @@ impl Redaction {
     }
 
     /// Replaces each occurrence of a secret with [`REDACTION_MARK`]. Occurrences that overlap get one mark together.
-    fn redact_bytes(&self, text: &[u8]) -> Vec<u8> {
-        let mut matches = Vec::new();
-        self.find(&text.to_ascii_lowercase(), &|at| at, ESCAPE_DEPTH_MAX, &mut matches);
-        matches.sort_unstable_by_key(|range| range.start);
+    pub(crate) fn redact_bytes(&self, text: &[u8]) -> Vec<u8> {
+        let matches = self.sorted_matches(text, TextEnd::Final);
         let mut redacted = Vec::with_capacity(text.len());
         let mut copied_up_to = 0;
         for Range { start, end } in matches {
@@ -136,11 +134,46 @@ impl Redaction {
         redacted
     }
 
+    /// The ranges within which the first lines of a response must not be cut, ordered by their starts. A secret can be
+    /// broken into lines, and would be found in neither piece. One that may continue after `lines` has no end.
+    pub(crate) fn uncuttable_ranges(&self, lines: &[u8]) -> Vec<Range<usize>> {
+        let end = lines.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
+        self.sorted_matches(&lines[..end], TextEnd::Open)
+    }
+
+    fn sorted_matches(&self, text: &[u8], end: TextEnd) -> Vec<Range<usize>> {
+        let mut matches = Vec::new();
+        if !self.is_empty() {
+            self.find(&text.to_ascii_lowercase(), end, &|at| at, ESCAPE_DEPTH_MAX, &mut matches);
+        }
+        matches.sort_unstable_by_key(|range| range.start);
+        matches
+    }
+
+    /// The first offset from which the rest of `text` is the beginning of a secret.
+    fn unfinished_match(&self, text: &[u8]) -> Option<usize> {
+        let start_of = |form: &Vec<u8>| {
+            let earliest = (text.len() + 1).saturating_sub(form.len());
+            (earliest..text.len()).find(|at| form.starts_with(&text[*at..]))
+        };
+        self.0.iter().filter_map(start_of).min()
+    }
+
     /// Adds to `matches` the ranges of the response at which `text` has a secret, also after unescaping `text` up to
     /// `depth` more times. `text` is in lowercase, and `to_original` maps its offsets to those of the response.
-    fn find(&self, text: &[u8], to_original: &dyn Fn(usize) -> usize, depth: u32, matches: &mut Vec<Range<usize>>) {
+    fn find(
+        &self,
+        text: &[u8],
+        end: TextEnd,
+        to_original: &dyn Fn(usize) -> usize,
+        depth: u32,
+        matches: &mut Vec<Range<usize>>,
+    ) {
         for form in self.0.iter().filter(|form| form.len() <= text.len()) {
             matches.extend(memmem::find_iter(text, form).map(|at| to_original(at)..to_original(at + form.len())));
+        }
+        if end == TextEnd::Open {
+            matches.extend(self.unfinished_match(text).map(|at| to_original(at)..usize::MAX));
         }
         if depth == 0 {
             return;
@@ -155,9 +188,16 @@ impl Redaction {
                 let removed_bytes = escapes_before.checked_sub(1).map_or(0, |last| shifts[last].removed_bytes);
                 to_original(at + removed_bytes)
             };
-            self.find(&plain, &plain_to_original, depth - 1, matches);
+            self.find(&plain, end, &plain_to_original, depth - 1, matches);
         }
     }
+}
+
+/// Whether more of a response may follow a text.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TextEnd {
+    Final,
+    Open,
 }
 
 /// An escape that was undone, and how far that has moved the text after it.

@@ -18,6 +18,7 @@ use crate::{
     client::{Client, Failure, Response, SMALL_BODY_BYTES},
     guarded::AllowedRequest,
     oauth::TokenCache,
+    parts::PartSink,
     shares::{Share, Shares},
 };
 
@@ -86,6 +87,16 @@ impl Sender {
     /// Makes one attempt of a request. If the guard has refused the request, reports that as the attempt's end. A large
     /// response comes with its share of memory, which counts until it is dropped.
     pub async fn send(&self, permit: SendPermit, request: Result<AllowedRequest, Failure>) -> (Attempt, Option<Share>) {
+        self.send_with_parts(permit, request, None).await
+    }
+
+    /// Like [`Self::send`]. A `sink` gets the body of a success in parts, and the response has the rest.
+    pub async fn send_with_parts(
+        &self,
+        permit: SendPermit,
+        request: Result<AllowedRequest, Failure>,
+        sink: Option<&dyn PartSink>,
+    ) -> (Attempt, Option<Share>) {
         let memory = Mutex::new(None);
         let reserve_memory = |bytes| {
             // The request may be repeated with a new access token. Free the first response's memory before waiting.
@@ -99,7 +110,7 @@ impl Sender {
             }
         };
         let outcome = match request {
-            Ok(request) => request.send(&self.client, &self.tokens, reserve_memory).await,
+            Ok(request) => request.send(&self.client, &self.tokens, sink, reserve_memory).await,
             Err(failure) => Err(failure),
         };
         (to_attempt(outcome), memory.lock().take())
@@ -123,8 +134,9 @@ fn to_attempt(outcome: Result<Response, Failure>) -> Attempt {
         Failure::NotNow(_) => Attempt::Postponed(why),
         Failure::NotConnected(_) => Attempt::NotConnected(why),
         Failure::Broken(_) => Attempt::Broken(why),
-        Failure::TimedOut(_) | Failure::Unfinished(..) => Attempt::TimedOut(why),
-        Failure::TooLarge(_) => Attempt::TooLarge(why),
+        Failure::TimedOut(_) | Failure::Unfinished(..) | Failure::Stalled(..) => Attempt::TimedOut(why),
+        // Another attempt would be paid for, and would exceed the same bound.
+        Failure::TooLarge(_) | Failure::Endless(_) | Failure::TooManyParts(_) => Attempt::TooLarge(why),
     }
 }
 
@@ -133,6 +145,12 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn a_response_that_never_ends_is_not_requested_again() {
+        let endless = Failure::Endless(std::time::Duration::from_mins(30));
+        assert!(matches!(to_attempt(Err(endless)), Attempt::TooLarge(why) if why.contains("within 30m")));
+    }
 
     #[test]
     fn slow_machines_leave_another_one_turns_with_their_servers_and_with_others() {

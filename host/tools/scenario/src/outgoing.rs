@@ -7,6 +7,7 @@ use std::{
     sync::mpsc,
 };
 
+use bytes::Bytes;
 use fastrand::Rng;
 use telegraft_machine::{Attempt, CallChange, Sender, Shipment, ShipmentOutcome};
 use telegraft_ports::Outcome;
@@ -89,8 +90,10 @@ pub(crate) struct LeaderSender {
     pub held: BTreeMap<u64, TaskReport>,
 }
 
-/// How a task of a sender has ended.
+/// How a task of a sender has ended, or has progressed.
 pub(crate) enum TaskReport {
+    /// A part of the response to the call with this number.
+    Part(u64, Bytes),
     Attempted(u64, Attempt),
     Shipped(Box<Shipment>, ShipmentOutcome),
     Proposed(Vec<EndCalls>),
@@ -99,6 +102,9 @@ pub(crate) enum TaskReport {
 impl LeaderSender {
     pub fn report(&mut self, report: TaskReport, now_us: u64) {
         match report {
+            TaskReport::Part(id, part) => {
+                self.sender.add_part(id, part);
+            }
             TaskReport::Attempted(id, attempt) => self.sender.finish_request(id, attempt, now_us),
             TaskReport::Shipped(shipment, shipped) => self.sender.finish_shipment(&shipment, shipped, now_us),
             TaskReport::Proposed(left) => self.sender.finish_proposal(left, now_us),

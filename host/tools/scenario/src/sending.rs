@@ -18,7 +18,7 @@ use crate::{
     failure::Failure,
     machine::Machine,
     outgoing::{Arrival, AttemptFaults, LeaderSender, Loss, ProposalBatch, Purpose, SenderId, TaskReport},
-    servers::{SentRequest, ServerBehavior},
+    servers::{PartedResponse, SentRequest, ServerBehavior},
 };
 
 /// By how much a timer may be late before another one is set, in microseconds. The clocks drift.
@@ -315,7 +315,7 @@ impl Cluster {
         self.add_call_to_story(machine, || match &served {
             ServerBehavior::Down => format!("call {id} finds its server down"),
             _ if waiting.is_none() => format!("call {id} arrives at its server, and nobody waits for the response"),
-            ServerBehavior::Response(response, _) => {
+            ServerBehavior::Response(response, _) | ServerBehavior::Parts(PartedResponse { end: response, .. }) => {
                 format!("call {id} arrives at its server, which answers {}", response.status)
             }
             ServerBehavior::NoAnswer => format!("call {id} arrives at its server, which does not answer"),
@@ -328,7 +328,10 @@ impl Cluster {
                 let pause_us = retry_after_us(&response);
                 (return_us + micros(after), Attempt::Responded(response, pause_us))
             }
-            ServerBehavior::Response(..) | ServerBehavior::NoAnswer => {
+            ServerBehavior::Parts(parted) if now_us + micros(parted.pause) < deadline_us => {
+                self.send_parts(sender_id, sent, parted, return_us)
+            }
+            ServerBehavior::Response(..) | ServerBehavior::Parts(_) | ServerBehavior::NoAnswer => {
                 (deadline_us, Attempt::TimedOut("the server did not answer in time".to_owned()))
             }
             ServerBehavior::Broken => (return_us, Attempt::Broken(BROKEN.to_owned())),
@@ -336,6 +339,36 @@ impl Cluster {
         };
         self.outgoing.schedule_arrival(at_us, Arrival::Report(sender_id, TaskReport::Attempted(id, attempt)));
         Ok(())
+    }
+
+    /// Lets the parts of a response arrive from `start_us` on. Returns when and how the attempt ends. As on a host, the
+    /// parts stay in the body unless the call wants parts and the response is a success.
+    fn send_parts(
+        &mut self,
+        sender_id: SenderId,
+        sent: &SentRequest,
+        parted: PartedResponse,
+        start_us: u64,
+    ) -> (u64, Attempt) {
+        let PartedResponse { parts, pause, end, is_broken } = parted;
+        let (_, id) = sent.call;
+        let is_in_parts = sent.wants_parts && (200..300).contains(&end.status);
+        let mut at_us = start_us + micros(pause);
+        let mut body = Vec::new();
+        for part in parts {
+            if is_in_parts {
+                self.outgoing.schedule_arrival(at_us, Arrival::Report(sender_id, TaskReport::Part(id, part)));
+            } else {
+                body.extend_from_slice(&part);
+            }
+            at_us += micros(pause);
+        }
+        if is_broken {
+            return (at_us, Attempt::Broken(BROKEN.to_owned()));
+        }
+        body.extend_from_slice(&end.body);
+        let pause_us = retry_after_us(&end);
+        (at_us, Attempt::Responded(HttpResponse { body: body.into(), ..end }, pause_us))
     }
 
     /// Lets a machine's node propose entries, in their order, on behalf of a sender. The machine is the sender's own,

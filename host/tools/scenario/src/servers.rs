@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use telegraft_machine::IDEMPOTENCY_KEY;
+use telegraft_machine::{IDEMPOTENCY_KEY, PARTS_HEADER, wants_parts};
 use telegraft_proto::v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingRequest};
 use telegraft_sim::judge::{Violation, violation};
 
@@ -71,12 +71,26 @@ impl Filter {
 pub(crate) enum ServerBehavior {
     /// It responds after this time.
     Response(HttpResponse, Duration),
+    /// It sends its response piece by piece.
+    Parts(PartedResponse),
     /// It gets the request, and never responds.
     NoAnswer,
     /// It gets the request, and closes the connection.
     Broken,
     /// It takes no connection.
     Down,
+}
+
+/// A response whose body begins with parts.
+#[derive(Clone, Debug)]
+pub(crate) struct PartedResponse {
+    pub parts: Vec<Bytes>,
+    /// The pause before each part, and before the end.
+    pub pause: Duration,
+    /// The response with the rest of the body.
+    pub end: HttpResponse,
+    /// Whether the connection breaks after the parts instead.
+    pub is_broken: bool,
 }
 
 /// A server for some requests.
@@ -139,6 +153,7 @@ pub(crate) struct SentRequest {
     pub call: CallId,
     /// What steps see.
     pub shown: Value,
+    pub wants_parts: bool,
     identity: RequestIdentity,
 }
 
@@ -157,7 +172,7 @@ impl SentRequest {
         let own_key = request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY);
         let key = own_key.map_or(&request.idempotency_key, |header| &header.value).clone();
         let mut headers = Map::new();
-        for header in &request.headers {
+        for header in request.headers.iter().filter(|header| header.name != PARTS_HEADER) {
             let secret = if header.secret.is_empty() { String::new() } else { format!("<{}>", header.secret) };
             let before = headers.get(&header.name).and_then(Value::as_str).map(|before| format!("{before}, "));
             let value = format!("{}{}{secret}", before.unwrap_or_default(), header.value);
@@ -171,6 +186,7 @@ impl SentRequest {
         SentRequest {
             call: (machine, call.id),
             shown,
+            wants_parts: wants_parts(call),
             identity: RequestIdentity { key, method, url, body: call.body.clone() },
         }
     }

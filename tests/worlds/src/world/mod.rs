@@ -14,6 +14,7 @@
 //! | `signals.rs` | alarms, a subscription and a webhook |
 //! | `watchers.rs` | live reads |
 //! | `money.rs` | machines that call each other and an HTTP server |
+//! | `answers.rs` | responses that arrive in parts |
 //! | `tenants.rs` | machines that first writes create |
 //! | `rollouts.rs` | the changes of their modules |
 //! | `imports.rs` | rows that the operator imports |
@@ -51,6 +52,7 @@
 //! | `restarts.rs` | rolling restarts behind a load balancer |
 
 mod advice;
+mod answers;
 mod attachments;
 mod authority;
 mod backups;
@@ -305,6 +307,9 @@ impl World {
             fs::write("orders.wasm", telegraft_fixtures::ORDERS)?;
             self.operator.at(1, "machine create orders --module orders.wasm").await?;
         }
+        if plan.operations().contains(&Operation::StreamAnswers) {
+            answers::create(&self.operator).await?;
+        }
         if plan.operations().contains(&Operation::Migrate) {
             repairs::create_legacy(&self.operator).await?;
         }
@@ -402,6 +407,7 @@ impl World {
             Operation::Migrate => repairs::migrate(episode, operator).await?,
             Operation::Force => repairs::lose_majority(episode, operator, false).await?,
             Operation::RecoverMachine => repairs::lose_majority(episode, operator, true).await?,
+            Operation::StreamAnswers => answers::play(episode, operator).await?,
             Operation::Evict => evictions::evict(episode, operator).await?,
             Operation::HandOver => self.till.hand_over(episode, operator, outside).await?,
             Operation::RestoreShops => trade()?.restore_shops().await?,

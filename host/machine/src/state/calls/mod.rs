@@ -8,6 +8,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `pending` | the module's calls without a result, their keys and their streams |
+//! | `parts` | which part of a response a handler may get next |
 //! | `results` | the results that their handlers have not taken yet |
 //! | `routes` | to which machine each stream is sent |
 //! | `inbox` | the streams of other machines, and the outcomes that are kept for them |
@@ -20,6 +21,7 @@
 pub(crate) mod inbox;
 pub(crate) mod ledger;
 pub(crate) mod list;
+pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod pending;
 pub(crate) mod results;

@@ -3,7 +3,7 @@
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::MachineFault;
-use telegraft_proto::v1::{CallResult, OutgoingCall, call_result::Outcome};
+use telegraft_proto::v1::{CallError, CallResult, OutgoingCall, ResponsePosition, call_result::Outcome};
 
 use super::{Calls, ROW_BYTES, message_at, next_us};
 use crate::state::{
@@ -11,16 +11,27 @@ use crate::state::{
     schema::host_sql,
 };
 
-/// A call that has ended, for its handler.
+/// A call that has ended, or a part of its response, for its handler.
 pub(crate) struct UnhandledResult {
     /// The call, without its body.
     pub call: OutgoingCall,
     pub outcome: Outcome,
     /// Number of the handler's attempts so far.
     pub failures: u32,
+    /// Where a part begins, or the body of a response that follows parts. A stored result keeps only the offset.
+    pub position: ResponsePosition,
 }
 
 impl UnhandledResult {
+    /// The result of a call that the machine itself ends.
+    pub(crate) fn failure(call: OutgoingCall, error: CallError) -> Self {
+        Self { call, outcome: Outcome::Failure(error), failures: 0, position: ResponsePosition::default() }
+    }
+
+    pub(crate) fn is_part(&self) -> bool {
+        matches!(self.outcome, Outcome::Part(_))
+    }
+
     /// What the handler gets.
     pub(crate) fn result(&self) -> CallResult {
         let OutgoingCall { id, handler, value, .. } = &self.call;
@@ -29,6 +40,7 @@ impl UnhandledResult {
             handler: handler.clone(),
             value: value.clone(),
             failures: self.failures,
+            offset: self.position.offset,
             outcome: Some(self.outcome.clone()),
         }
     }
@@ -42,9 +54,10 @@ impl Calls {
         ended: UnhandledResult,
         attempts: &Attempts,
     ) -> Result<i64, MachineFault> {
-        let UnhandledResult { call, outcome, .. } = ended;
+        let UnhandledResult { call, outcome, position, .. } = ended;
         let head = call.encode_to_vec();
-        let result = CallResult { outcome: Some(outcome), ..CallResult::default() }.encode_to_vec();
+        let result =
+            CallResult { outcome: Some(outcome), offset: position.offset, ..CallResult::default() }.encode_to_vec();
         let Attempts { failures, failure, due_us } = attempts;
         self.totals.results += 1;
         self.totals.parked += u64::from(attempts.is_parked());
@@ -75,7 +88,8 @@ impl Calls {
                 .prepare_cached("SELECT head, result, failures FROM _telegraft_results ORDER BY due_us, id LIMIT 1")?;
             let (call, result, failures): (_, CallResult, _) =
                 select.query_row([], |row| Ok((message_at(row, 0)?, message_at(row, 1)?, row.get(2)?)))?;
-            Ok(result.outcome.map(|outcome| UnhandledResult { call, outcome, failures }))
+            let position = ResponsePosition { offset: result.offset, ..ResponsePosition::default() };
+            Ok(result.outcome.map(|outcome| UnhandledResult { call, outcome, failures, position }))
         })
     }
 

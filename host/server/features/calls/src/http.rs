@@ -2,21 +2,28 @@
 
 use std::time::Duration;
 
-use telegraft_machine::{Attempt, IDEMPOTENCY_KEY};
+use telegraft_directory::ClusterFeature;
+use telegraft_machine::{Attempt, IDEMPOTENCY_KEY, PARTS_HEADER, wants_parts};
 use telegraft_proto::v1::{OutgoingCall, OutgoingHeader, outgoing_call::Target};
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_outside::{
     guarded::{Header, Request},
+    parts::PartSink,
     sender::SendPermit,
     shares::Share,
 };
 
-use crate::{permits, state::Calls};
+use crate::{
+    parts::PacedParts,
+    permits,
+    state::{Calls, MachineCalls},
+};
 
 /// Sends a call of a machine once. Also returns the memory of a large response.
 pub async fn attempt(
     machine: &Machine,
     calls: &Calls,
+    outgoing: &MachineCalls,
     call: &OutgoingCall,
     permit: SendPermit,
 ) -> (Attempt, Option<Share>) {
@@ -39,6 +46,7 @@ pub async fn attempt(
         headers: target
             .headers
             .iter()
+            .filter(|header| header.name != PARTS_HEADER)
             .cloned()
             .map(to_header)
             .chain(Some(key).filter(|key| !key.value.is_empty()))
@@ -46,5 +54,9 @@ pub async fn attempt(
         body: call.body.clone(),
         timeout: Duration::from_millis(target.timeout_ms.into()),
     };
-    calls.http.send(permit, permits::guard_request(machine, &calls.keys, &request).await).await
+    let allowed = permits::guard_request(machine, &calls.keys, &request).await;
+    let has_parts = wants_parts(call) && machine.host.directory.current().supports(ClusterFeature::ResponseParts);
+    let parts = PacedParts::new(outgoing, call.id);
+    let sink: Option<&dyn PartSink> = if has_parts { Some(&parts) } else { None };
+    calls.http.send_with_parts(permit, allowed, sink).await
 }

@@ -14,6 +14,7 @@
 //! | `dropping` | one step with a call that drops a machine |
 //! | `sending` | the task of a machine that has made calls, and the controller that starts it |
 //! | `logins` | the call that ends a user's logins |
+//! | `parts` | the pace at which the parts of responses enter the log |
 //! | `permits` | what a machine may call, by a directory that is recent enough |
 //! | `release` | what must be allowed before a held machine may send |
 //! | `rules` | how operators change destinations and secrets |
@@ -26,6 +27,7 @@ mod dropping;
 mod failures;
 mod http;
 mod logins;
+mod parts;
 mod permits;
 pub mod receiving;
 mod release;

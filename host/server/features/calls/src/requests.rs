@@ -105,7 +105,7 @@ fn redact_module_data(listed: &mut ListedCall) {
             response.headers = Vec::new();
             response.body = Bytes::new();
         }
-        Some(Outcome::Reply(reply)) => reply.clear(),
+        Some(Outcome::Reply(bytes) | Outcome::Part(bytes)) => bytes.clear(),
         Some(Outcome::Failure(error)) => error.message.clear(),
         None => {}
     }

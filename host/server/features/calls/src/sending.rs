@@ -268,6 +268,7 @@ impl SenderTask {
             tokio::select! {
                 Some(more) = changes.recv() => received_changes = more,
                 Some(outcome) = running_tasks.next() => finished_task = Some(outcome),
+                () = outgoing.part_added.notified() => {}
                 Some(()) = OptionFuture::from(timer) => {}
                 // Timers do not follow the clock when it is set.
                 _ = clock_set.changed(), if wait.is_some() => {}
@@ -340,7 +341,7 @@ impl SenderTask {
         let (attempt, memory) = if logins::is_end_request(&call) {
             (Box::pin(logins::end_logins(&self.machines, &self.machine, &call.body)).await, None)
         } else {
-            http::attempt(&self.machine, &self.calls, &call, permit).await
+            http::attempt(&self.machine, &self.calls, &self.outgoing, &call, permit).await
         };
         failures::record_attempt(group.logger(), &call, &earlier_attempts, &attempt, host.clock.now_us());
         Ok((attempt, memory))

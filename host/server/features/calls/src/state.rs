@@ -12,6 +12,7 @@ use telegraft_proto::internal::{AttemptsReply, CallAttempts};
 use telegraft_server_cluster::machines::per_machine::PerMachine;
 use telegraft_server_controllers::Trigger;
 use telegraft_server_outside::{keys::KeyFile, sender};
+use tokio::{sync::Notify, time::Instant};
 
 use crate::rounds::ProposalLimiter;
 
@@ -27,6 +28,10 @@ pub struct MachineCalls {
     pub(super) sender: Mutex<Option<Box<Sender>>>,
     /// The calls that the sender has begun, and that wait for the host's turns.
     pub(super) queued: Mutex<BTreeSet<u64>>,
+    /// When a response last had its turn to add a part.
+    pub(super) last_part_turn: tokio::sync::Mutex<Option<Instant>>,
+    /// Tells the machine's task that the sender has a part to propose.
+    pub(super) part_added: Notify,
 }
 
 impl MachineCalls {

@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::SeqCst},
 };
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use telegraft_proto::internal::{Rule, SecretScheme};
 use telegraft_server_base::process::tasks::spawn_request_task;
@@ -93,12 +94,67 @@ async fn serve(mut socket: BufReader<TcpStream>, heads: Arc<Mutex<Vec<String>>>)
                 continue;
             }
             "/close" => return None,
+            path if path.starts_with("/stream/") => return stream(socket.get_mut(), path).await,
             _ => ("200 OK", head.clone()),
         };
         socket
             .write_all(format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes())
             .await
             .ok()?;
+    }
+}
+
+/// The event that the streams have, and how often one that ends has it.
+const EVENT: &str = "data: é\n\n";
+const EVENTS: usize = 150;
+
+/// Answers with server-sent events, in the way that the path names, and closes the connection.
+async fn stream(socket: &mut TcpStream, path: &str) -> Option<()> {
+    let head = match path {
+        "/stream/refused" => "400 Bad Request",
+        "/stream/gzip" => "200 OK\r\ncontent-encoding: gzip",
+        "/stream/cut" => "200 OK\r\ncontent-length: 1000000",
+        _ => "200 OK",
+    };
+    let head = format!("HTTP/1.1 {head}\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n");
+    socket.write_all(head.as_bytes()).await.ok()?;
+    let mut body = EVENT.repeat(EVENTS).into_bytes();
+    match path {
+        "/stream/slow" | "/stream/endless" => {
+            let count = if path == "/stream/slow" { EVENTS } else { usize::MAX };
+            for _ in 0..count {
+                socket.write_all(EVENT.as_bytes()).await.ok()?;
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            return Some(());
+        }
+        "/stream/gzip" => {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+            std::io::Write::write_all(&mut encoder, &body).ok()?;
+            body = encoder.finish().ok()?;
+        }
+        "/stream/long" => body = EVENT.repeat(BODY_BYTES_MAX / 4).into_bytes(),
+        "/stream/one-event" => body = vec![b'x'; 2 * BODY_BYTES_MAX],
+        _ => {}
+    }
+    socket.write_all(&body).await.ok()
+}
+
+/// Takes so many parts, each at once.
+struct Collector {
+    parts: Mutex<Vec<Bytes>>,
+    parts_max: usize,
+}
+
+impl PartSink for Collector {
+    fn ready(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
+    fn take(&self, part: Bytes) -> bool {
+        let mut parts = self.parts.lock();
+        parts.push(part);
+        parts.len() < self.parts_max
     }
 }
 
@@ -126,7 +182,7 @@ impl Host {
     }
 
     async fn send(&self, machine: &str, request: &Request) -> Result<Response, Failure> {
-        self.check(machine, request)?.send(&self.client, &self.tokens, |_| async {}).await
+        self.check(machine, request)?.send(&self.client, &self.tokens, None, |_| async {}).await
     }
 
     async fn refusal(&self, machine: &str, request: &Request) -> String {
@@ -187,7 +243,54 @@ async fn a_response_that_does_not_end_in_time_is_told_from_no_response() {
         request.timeout *= 2;
         failure = host.send("a", &request).await.unwrap_err();
     }
-    assert!(failure.to_string().contains("has answered with 200 OK, but its response has not ended"), "{failure}");
+    assert!(failure.to_string().contains("has answered with 200 OK, but has then sent nothing"), "{failure}");
+}
+
+#[tokio::test]
+async fn a_response_may_take_longer_than_the_timeout_while_it_arrives_but_not_forever() {
+    let server = Server::start().await;
+    let host = Host { allows_loopback: true, ..Host::default() };
+    // The server needs 3 s. Only a computer that stalls for the whole timeout makes an attempt fail.
+    let slow = Request { timeout: Duration::from_secs(2), ..server.get("127.0.0.1", "/stream/slow") };
+    let mut outcome = host.send("a", &slow).await;
+    while matches!(outcome, Err(Failure::TimedOut(_) | Failure::Stalled(..))) && server.requests() < 5 {
+        outcome = host.send("a", &slow).await;
+    }
+    assert_eq!(outcome.unwrap().body, EVENT.repeat(EVENTS));
+
+    let mut endless = host.check("a", &server.get("127.0.0.1", "/stream/endless")).unwrap();
+    let time_max = Duration::from_millis(100);
+    assert_eq!(endless.body_time_max.replace(time_max), Some(BODY_TIME_MAX));
+    assert_eq!(endless.send(&host.client, &host.tokens, None, |_| async {}).await, Err(Failure::Endless(time_max)));
+}
+
+#[tokio::test]
+async fn only_a_plain_success_comes_in_parts_and_its_bounds_are_those_of_parts() {
+    let server = Server::start().await;
+    let host = Host { allows_loopback: true, ..Host::default() };
+    let read = async |path: &str, parts_max: usize| {
+        let collector = Collector { parts: Mutex::default(), parts_max };
+        let request = host.check("a", &server.get("127.0.0.1", path)).unwrap();
+        let outcome = request.send(&host.client, &host.tokens, Some(&collector), |_| async {}).await;
+        (collector.parts.into_inner(), outcome)
+    };
+
+    let (parts, outcome) = read("/stream/long", usize::MAX).await;
+    assert!(server.heads.lock()[0].contains("accept-encoding: identity"));
+    assert!(parts.iter().all(|part| part.len() <= 64 << 10 && part.ends_with(EVENT.as_bytes())));
+    assert!(parts.concat() == EVENT.repeat(BODY_BYTES_MAX / 4).as_bytes() && outcome.unwrap().body.is_empty());
+
+    for path in ["/stream/refused", "/stream/gzip"] {
+        let (parts, outcome) = read(path, usize::MAX).await;
+        assert!(parts.is_empty() && outcome.unwrap().body == EVENT.repeat(EVENTS), "{path}");
+    }
+
+    let (_, outcome) = read("/stream/cut", usize::MAX).await;
+    assert!(matches!(outcome, Err(Failure::Broken(_))), "{outcome:?}");
+    let (parts, outcome) = read("/stream/one-event", usize::MAX).await;
+    assert!(parts.is_empty() && matches!(outcome, Err(Failure::TooLarge(_))));
+    let (parts, outcome) = read("/stream/endless", 2).await;
+    assert!(parts.len() == 2 && outcome.is_err());
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde_json::Value;
 use telegraft_proto::{Selector, v1::CallError};
 use toml::Spanned;
@@ -17,7 +18,7 @@ use crate::{
     failure::call_error_code,
     outgoing::{CallFaultRates, Environment},
     scenario::{ActionKind, CallSelection, Expectation, ManualAnswer, ManualResult, Mistake},
-    servers::{Filter, Server, ServerBehavior, parse_response},
+    servers::{Filter, PartedResponse, Server, ServerBehavior, parse_response},
     service::Module,
     template::variables_in,
 };
@@ -69,7 +70,28 @@ fn parse_server_answer(raw: &toml::Value) -> Result<ServerBehavior, StepError> {
         Some(Value::String(text)) => parse_duration(&text)?,
         Some(other) => return Err(format!("{other} is not a time: write after = \"2s\"").into()),
     };
-    Ok(ServerBehavior::Response(parse_response(&value)?, after))
+    let Some(parts) = fields.remove("parts") else {
+        return Ok(ServerBehavior::Response(parse_response(&value)?, after));
+    };
+    let is_broken = match fields.remove("broken") {
+        None => false,
+        Some(Value::Bool(is_broken)) => is_broken,
+        Some(other) => return Err(format!("broken is {other}: write broken = true").into()),
+    };
+    let parts = parse_parts(&parts)?;
+    Ok(ServerBehavior::Parts(PartedResponse { parts, pause: after, end: parse_response(&value)?, is_broken }))
+}
+
+/// Reads the parts of a response. Each must end with a line, because a host cuts nowhere else.
+fn parse_parts(parts: &Value) -> Result<Vec<Bytes>, String> {
+    let mistake = |wrong: &Value| {
+        format!(r#"parts has {wrong}, but is a list of whole events or lines: write parts = ["data: Hello\n\n"]"#)
+    };
+    let parse_part = |part: &Value| match part.as_str() {
+        Some(text) if text.ends_with(['\n', '\r']) => Ok(Bytes::from(text.to_owned())),
+        _ => Err(mistake(part)),
+    };
+    parts.as_array().ok_or_else(|| mistake(parts))?.iter().map(parse_part).collect()
 }
 
 impl ScenarioReader<'_> {

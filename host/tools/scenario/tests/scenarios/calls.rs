@@ -193,3 +193,32 @@ fn a_second_charge_after_a_lost_response_is_found_by_a_seed() {
     // The host's own attempts have one key, and at most two of them are lost.
     passes(&charge(&format!("{bug}\ncalls = {{ lose = 1, repeat = 1 }}"), 3), 10);
 }
+
+#[test]
+fn a_response_in_parts_is_whole_once_although_its_connection_and_its_leader_fail() {
+    let text = r#"
+        [[server]]
+        url = "https://llm.example/*"
+        answers = [
+          { parts = ["data: x\n\n", "data: y\n\n"], after = "100ms", broken = true },
+          { parts = ["data: a\n\n", "data: b\n\n"], after = "400ms", body = "data: c\n\n" },
+        ]
+        [[step]]
+        parallel = [
+          { call = "Ask", request = { id = "1", url = "https://llm.example/chat" } },
+          { event = "kill-leader", after = "900ms" },
+        ]
+        [[step]]
+        event = "settle"
+        [[step]]
+        read = "Get"
+        request = { id = "1" }
+        expect = { text = "abc", status = 200, results = 1 }
+    "#;
+    passes(&scenario_of(telegraft_fixtures::scribe::MODULE, text).unwrap(), 6);
+
+    let Err(mistake) = scenario_of(telegraft_fixtures::scribe::MODULE, &text.replace(r"y\n\n", "y")) else {
+        panic!("half an event is accepted as a part");
+    };
+    assert!(telegraft_ports::chain(&mistake).contains("whole events or lines"));
+}
