@@ -203,6 +203,8 @@ fn of_calls(u: &mut Unstructured<'_>) -> Result<Body> {
                 result: u.arbitrary::<Vec<u8>>()?.into(),
                 lacks_route: u.arbitrary()?,
                 receiver: u.int_in_range(0..=2)?,
+                sender_index: number(u)?,
+                attempt: number(u)?,
             };
             Body::EndCalls(EndCalls { calls: vec![ended] })
         }

@@ -76,10 +76,11 @@ impl State {
             && self.access.gives_permission(grant, permission)
     }
 
-    /// Whether a login was ended.
+    /// Whether a login was ended, by its principal or by its address.
     #[must_use]
     pub fn has_login_ended(&self, login: &Login, _: Confirmation) -> bool {
-        self.logins.has_ended(&login.project, &login.principal, login.id.unwrap_or_default())
+        let id = login.id.unwrap_or_default();
+        [&login.principal, &login.email].into_iter().any(|user| self.logins.has_ended(&login.project, user, id))
     }
 
     /// Whether there is a record for a name, so that a decision about it needs a confirmation.

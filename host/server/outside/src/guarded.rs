@@ -233,14 +233,6 @@ impl Guard<'_> {
         failures.filter(|failure| matches!(failure, Failure::Refused(_))).map(|failure| failure.to_string()).collect()
     }
 
-    /// What the host needs to sign requests to a server for the machine: their reach, and the value of a secret.
-    pub fn for_signing(&self, url: &Url, secret: &str) -> Result<(Reach, String), Failure> {
-        match (self.reach(url)?, self.resolve_secret(secret, url)?) {
-            (reach, ResolvedSecret::Value(value)) => Ok((reach, value)),
-            (_, ResolvedSecret::Token(_)) => Err(invalid("kind of secret")),
-        }
-    }
-
     /// The addresses that the machine may reach by this URL.
     fn reach(&self, url: &Url) -> Result<Reach, Failure> {
         // `None` until a rule allows the URL. An empty list allows it at public addresses only.
@@ -274,6 +266,11 @@ impl Guard<'_> {
                 "the machine {machine} has no secret {shown:?}: an operator sets it with `telegraft secret set NAME --machine {machine}`"
             )));
         };
+        if self.rules.is_reserved_for_hosts(secret) {
+            return Err(Failure::Refused(format!(
+                "the secret {shown} is a credential of the project's bucket or sign-in, which only hosts use"
+            )));
+        }
         if !secret.destinations.iter().any(|pattern| Pattern::split(pattern).matches(url)) {
             return Err(Failure::Refused(format!(
                 "the secret {shown} is not bound to {}: `telegraft secret list` shows its destinations",

@@ -13,7 +13,7 @@ use telegraft_proto::{
 };
 use telegraft_server_access::{credentials::now_us, who::Who};
 use telegraft_server_base::refusal::Refusal;
-use telegraft_site::sign_in::is_user_id;
+use telegraft_site::sign_in::{is_address, is_user_id};
 use tonic::{Request, Response, Status};
 
 use crate::{request::page_size, service::Service};
@@ -80,8 +80,13 @@ impl Access for Service {
         let is_test_user = self.has_test_users && (1..=USER_BYTES_MAX).contains(&principal.len());
         if principal == "*" {
             principal.clear();
+        } else if is_address(&principal.to_ascii_lowercase()) {
+            // Older hosts would still accept the logins.
+            requester.require_feature(ClusterFeature::ProjectCredentials, "revocations by address").await?;
+            principal.make_ascii_lowercase();
         } else if !is_user_id(&principal) && !is_test_user {
-            let rule = "name a user by the id that modules see: sign-in/ and 32 hexadecimal digits";
+            let rule =
+                "name a user by the email address, or by the id that modules see: sign-in/ and 32 hexadecimal digits";
             return Err(Refusal::bad_call(rule).into());
         }
         requester.require_feature(ClusterFeature::Logins, "logins").await?;

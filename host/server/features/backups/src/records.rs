@@ -21,7 +21,7 @@ use telegraft_server_cluster::{
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_outside::keys::{KeyFile, Keys};
-use telegraft_site::{delivery::sets_retry_match, signature::Signature};
+use telegraft_site::{credentials::key_of_level_13, delivery::sets_retry_match, signature::Signature};
 use tokio::task::spawn_blocking;
 
 /// Maximum number of records in one entry. The directory counts all rules for each that it takes.
@@ -259,6 +259,11 @@ fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
     if !ClusterFeature::RetryMatch.is_enabled_at(level) {
         let features = "routes with `retry_match`";
         refused.extend(leave_out_projects(rules, sets_retry_match, features, ClusterFeature::RetryMatch));
+    }
+    if !ClusterFeature::ProjectCredentials.is_enabled_at(level) {
+        let is_newer = |one: &Deployment| key_of_level_13(one).is_some();
+        let features = "the newer keys of [sign_in] and [files]";
+        refused.extend(leave_out_projects(rules, is_newer, features, ClusterFeature::ProjectCredentials));
     }
     refused
 }

@@ -183,6 +183,8 @@ pub(super) fn describe_result(result: &CallResult) -> String {
             let arrived = if *may_have_arrived { ", and may have arrived" } else { "" };
             format!("it has failed with {}{arrived}: {message}", code_name(*code))
         }
+        Some(Outcome::Part(part)) if part.is_empty() => "its attempt has ended, and its parts are void".to_owned(),
+        Some(Outcome::Part(part)) => format!("a part of the response, bytes: {} from {}", part.len(), result.offset),
         Some(Outcome::Reply(_)) | None => "a reply".to_owned(),
     }
 }

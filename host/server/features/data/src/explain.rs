@@ -191,10 +191,10 @@ fn explain_output(output: Output) -> ExplainedOutput {
 /// reply, cut to `OUTPUT_BYTES_MAX`, and is empty for a failure.
 fn explain_result(result: CallResult) -> ExplainedResult {
     let outcome = entries::describe_result(&result);
-    let CallResult { id, handler, value, failures, outcome: ended } = result;
+    let CallResult { id, handler, value, failures, outcome: ended, .. } = result;
     let payload = match ended {
         Some(call_result::Outcome::Response(response)) => response.body,
-        Some(call_result::Outcome::Reply(reply)) => reply,
+        Some(call_result::Outcome::Reply(bytes) | call_result::Outcome::Part(bytes)) => bytes,
         _ => Bytes::new(),
     };
     let payload_bytes = payload.len() as u64;

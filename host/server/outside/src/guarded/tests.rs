@@ -376,6 +376,24 @@ fn with_secrets(server: &Server, secrets: &[(&str, &str, Option<SecretScheme>)])
     host
 }
 
+#[tokio::test]
+async fn no_request_gets_the_key_of_its_projects_bucket() {
+    use prost::Message as _;
+    use telegraft_proto::v1::{Deployment, FileStorage, Project};
+
+    let server = Server::start().await;
+    let mut host = with_secrets(&server, &[("bucket", "the-id:the-secret-key", None)]);
+    let files = Some(FileStorage { bucket: "s3://files".into(), secret: "bucket".into(), ..FileStorage::default() });
+    let current = Some(Deployment { files, ..Deployment::default() });
+    let project = Project { name: "shop".into(), machines: vec!["a".into()], current, ..Project::default() };
+    let kind = RuleKind::Project.into();
+    let project = project.encode_to_vec().into();
+    host.rules.push(Rule { kind, machines: "*".into(), name: "shop".into(), project, ..Rule::default() });
+    let outcome = echoed(&host, server.get("127.0.0.1", "/"), "authorization", "AWS ", "bucket").await;
+    assert!(matches!(outcome, Err(Failure::Refused(why)) if why.contains("only hosts use")));
+    assert_eq!(server.requests(), 0);
+}
+
 /// The body of the response to a request with a secret in a header.
 async fn echoed(host: &Host, request: Request, name: &str, value: &str, secret: &str) -> Result<String, Failure> {
     let headers = vec![Header { name: name.into(), value: value.into(), secret: Some(secret.into()) }];

@@ -162,7 +162,8 @@ pub fn print_call(listed: &ListedCall, list: &CallList, machine: &str, output: O
             facts.push(("result", format!("{}; the call {arrived} arrived", code_text(error.code))));
             facts.push(("  message", error.message.clone()));
         }
-        None => {}
+        // A machine stores no parts.
+        Some(Outcome::Part(_)) | None => {}
     }
     let of = if listed.state() == CallState::Pending { "to send it, by this leader" } else { "of the handler" };
     facts.extend([
@@ -204,7 +205,7 @@ fn request_facts(request: &OutgoingRequest) -> Vec<(&'static str, String)> {
     facts.extend(request.headers.iter().map(header));
     facts.extend([
         ("key", request.idempotency_key.clone()),
-        ("policy", format!("{attempts} for {all}, each limited to {timeout}, with pauses from {first} to {longest}")),
+        ("policy", format!("{attempts} for {all}, with a timeout of {timeout}, and pauses from {first} to {longest}")),
         ("also retried", statuses.join(", ")),
     ]);
     facts
@@ -223,7 +224,7 @@ pub fn totals_json(machine: &str, list: &CallList) -> Value {
 /// An outgoing call for `--json`, with bytes in Base64. Either `request` is set, for an HTTP call, or `write`, for a
 /// call to a machine. `result` is null while the call has none.
 fn call_json(listed: &ListedCall) -> Value {
-    let OutgoingCall { id, index, time_us, handler, value, body, body_bytes, target } =
+    let OutgoingCall { id, index, time_us, handler, value, body, body_bytes, target, .. } =
         listed.call.clone().unwrap_or_default();
     let (request, write) = match &target {
         Some(Target::Request(request)) => (Some(request_json(request)), None),
@@ -237,6 +238,7 @@ fn call_json(listed: &ListedCall) -> Value {
             json!({ "status": response.status, "headers": headers, "body": STANDARD.encode(&response.body) })
         }
         Outcome::Reply(reply) => json!({ "reply": STANDARD.encode(reply) }),
+        Outcome::Part(_) => Value::Null,
         Outcome::Failure(error) => {
             json!({ "code": code_text(error.code), "message": error.message, "may_have_arrived": error.may_have_arrived })
         }
