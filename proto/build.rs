@@ -25,6 +25,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/projects.proto",
             "telegraft/v1/streams.proto",
             "telegraft/v1/configuration.proto",
+            "telegraft/v1/authorities.proto",
         ],
     ),
     (
@@ -32,6 +33,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
         &[
             "telegraft/internal/v1/archive.proto",
             "telegraft/internal/v1/directory.proto",
+            "telegraft/internal/v1/enrollment.proto",
             "telegraft/internal/v1/entry.proto",
             "telegraft/internal/v1/peer.proto",
             "telegraft/internal/v1/records.proto",
