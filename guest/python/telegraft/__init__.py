@@ -293,6 +293,10 @@ class Store:
         """For `telegraft.continuity`."""
         raise NotImplementedError
 
+    def use_tokens(self) -> str | None:
+        """For `telegraft.tokens`. None in a read."""
+        raise NotImplementedError
+
     def send_request(self, request, callback):
         """For `http`."""
         raise NotImplementedError

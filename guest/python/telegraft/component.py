@@ -24,9 +24,9 @@ from .calls import writes
 with contextlib.suppress(ImportError):
     from wit_world.imports import files
 
-# Only in the world of a module that imports `telegraft.replies` or `telegraft.continuity`.
+# Only in the world of a module that imports `telegraft.replies`, `telegraft.continuity` or `telegraft.tokens`.
 with contextlib.suppress(ImportError):
-    from wit_world.imports import continuity, replies
+    from wit_world.imports import continuity, replies, tokens
 
 _ERROR_KINDS = {
     store.Error_Constraint: "constraint",
@@ -145,6 +145,9 @@ class HostStore(Store):
 
     def use_continuity(self, function: str) -> int:
         return getattr(continuity, function)()
+
+    def use_tokens(self) -> str | None:
+        return tokens.new_secret()
 
     def send_request(self, request, callback):
         headers = [calls.Header(*header) for header in request.headers]

@@ -42,6 +42,7 @@ class MemoryStore(Store):
         self._connection_settings = ConnectionSettings()
         # Whether the module runs. A test's own statements have higher limits, and may use what is denied to modules.
         self._is_in_module = False
+        self._is_in_read = False
 
     @property
     def connection(self) -> Connection:
@@ -116,6 +117,12 @@ class MemoryStore(Store):
     def use_continuity(self, function: str) -> int:
         return self.continuity[function]
 
+    def use_tokens(self) -> str | None:
+        if self._is_in_read:
+            return None
+        _, rows = self.rows("SELECT lower(hex(randomblob(16)))")
+        return str(rows[0][0])
+
     def send_request(self, request: HostRequest, callback: HostCallback | None) -> None:
         headers = [part for header in request.headers for part in header]
         self._ask("http", *(callback or (None, b"")), request.method, request.url, request.body, request.timeout_ms, *headers)
@@ -134,6 +141,7 @@ class MemoryStore(Store):
         if kind != "read":
             self.emitted, self.made, self._time_us = [], [], time_us
         was_in_module, self._is_in_module = self._is_in_module, True
+        self._is_in_read = kind == "read"
         alarms, has_succeeded = dict(self.alarms), False
         ignored: tuple[type[Exception], ...] = ()
         try:
@@ -144,6 +152,7 @@ class MemoryStore(Store):
             ignored = (RuntimeError, Failure)
             raise
         finally:
+            self._is_in_read = False
             changed, self.alarms, self._is_in_module = self.alarms, alarms, was_in_module
             with contextlib.suppress(*ignored):
                 self._ask("end", has_succeeded)

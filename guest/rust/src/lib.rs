@@ -44,6 +44,7 @@ mod streams;
 mod system;
 #[cfg(feature = "sqlite")]
 mod testing;
+mod tokens;
 
 pub use alarms::{Alarm, ON_ALARM};
 pub use backfills::{Backfill, BackfillStep};

@@ -19,6 +19,7 @@ export { Status, answerWith, wait } from "./replies.js";
 export type { CallError, DropResult, HttpResult } from "./results.js";
 export { Store, type CheckedStore, type Param, type Row, type StoredFile, type Value } from "./store.js";
 export type { Responder, StreamFunctions } from "./streams.js";
+export { newSecretToken } from "./tokens.js";
 export type { CallName, CallReply, CallRequest, CallResult } from "./types.js";
 export type { Alarm, Answer, Fields, Handler, MethodName, Migration, Output, Reply, Request, Selection, StreamHandler } from "./types.js";
 export type { Commands, Definition, Description, Handlers, Incoming, Matching, Queries, Service } from "./types.js";

@@ -69,3 +69,7 @@ declare module "telegraft:machine/continuity@0.2.0" {
   export function servingSinceUs(): bigint;
   export function generation(): bigint;
 }
+
+declare module "telegraft:machine/tokens@0.2.0" {
+  export function newSecret(): string | null;
+}

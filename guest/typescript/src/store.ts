@@ -141,6 +141,11 @@ export abstract class Store {
     throw new TypeError("this store has no continuity");
   }
 
+  /** For `newSecretToken`. Null in a read. */
+  hostSecretToken(): string | null {
+    throw new TypeError("this store has no tokens");
+  }
+
   /** For `Module.http`. */
   abstract sendRequest(request: HostRequest, callback?: Callback): void;
 

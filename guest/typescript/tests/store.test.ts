@@ -10,6 +10,7 @@ import { setTimeout } from "node:timers/promises";
 
 import { files } from "../src/files.js";
 import { MemoryStore } from "../src/native/store.js";
+import { newSecretToken } from "../src/tokens.js";
 
 const STAMP = { timeUs: 86_400_000_000n, entropy: [1n << 63n, 2n] };
 const ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)";
@@ -34,6 +35,14 @@ test("values come back unchanged, also those that are larger than a pipe", () =>
   const [store, values] = [storeWith(), [null, -(1n << 63n), (1n << 53n) + 1n, 0.1, Infinity, "", "ä\0😀", new Uint8Array(900_000).fill(7)]];
   values.forEach((value) => assert.deepEqual(store.rows("SELECT ?", value).rows, [[value]]));
   [1n << 63n, undefined, {}].forEach((value) => assert.throws(() => store.rows("SELECT ?", value as never), { kind: "invalid" }));
+});
+
+test("only a write makes secret tokens, and each is another one", () => {
+  const store = storeWith();
+  const tokens = store.write(STAMP, () => [newSecretToken(store), newSecretToken(store)]);
+  assert.match(tokens[0], /^[0-9a-f]{32}$/);
+  assert.notEqual(tokens[0], tokens[1]);
+  assert.throws(() => store.read(STAMP, () => newSecretToken(store)), /a read cannot/);
 });
 
 test("a file is attached once, and only by a write that succeeds", () => {

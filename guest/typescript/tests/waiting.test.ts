@@ -279,11 +279,17 @@ test("a read that is declared linearizable needs the option in a written service
 test("a module imports only the optional interfaces that it uses", async (context) => {
   const folder = mkdtempSync(join(tmpdir(), "telegraft-imports-"));
   context.after(() => rmSync(folder, { recursive: true }));
-  const cases = { "Failure, Module, command, linearizable, v": [], wait: ["replies"], Status: ["replies"], "continuity, files": ["files", "continuity"] };
+  const cases = {
+    "Failure, Module, command, linearizable, v": [],
+    wait: ["replies"],
+    Status: ["replies"],
+    "continuity, files": ["files", "continuity"],
+    newSecretToken: ["tokens"],
+  };
   for (const [names, imports] of Object.entries(cases)) {
     writeFileSync(join(folder, "module.ts"), `import { ${names} } from "@telegraft/module"; export default [${names}];`);
     const bundled = await bundle(join(folder, "module.ts"));
     assert.deepEqual(bundled.imports, imports);
-    assert.deepEqual([...bundled.code.matchAll(/"telegraft:machine\/(files|replies|continuity)@/g)].map(([, name]) => name), imports);
+    assert.deepEqual([...bundled.code.matchAll(/"telegraft:machine\/(files|replies|continuity|tokens)@/g)].map(([, name]) => name), imports);
   }
 });

@@ -123,7 +123,7 @@ pub enum ClusterFeature {
     ResponseParts,
     /// The credentials of sign-in and of the bucket belong to a project, and sign-in has further options.
     ProjectCredentials,
-    /// A project names the methods that visitors may call, and gives its users roles.
+    /// A project names the methods that visitors may call and gives its users roles, and modules may import `tokens`.
     ProjectAccess,
     /// Modules may import WASI 0.2.
     Wasi,

@@ -50,9 +50,19 @@ impl Contract {
     pub(crate) fn importable_interfaces(self) -> Vec<String> {
         let interfaces: &[&str] = match self {
             Self::V0_1 => &["types", "store", "log"],
-            Self::V0_2 => {
-                &["types", "store", "log", "events", "alarms", "calls", "settings", "files", "replies", "continuity"]
-            }
+            Self::V0_2 => &[
+                "types",
+                "store",
+                "log",
+                "events",
+                "alarms",
+                "calls",
+                "settings",
+                "files",
+                "replies",
+                "continuity",
+                "tokens",
+            ],
         };
         interfaces.iter().map(|interface| self.qualified_name(interface)).collect()
     }

@@ -1,6 +1,6 @@
 //! The functions that a guest may call: the WIT imports `store`, `settings`, `files`, `continuity` and `log`, as a thin
-//! layer over [`Database`] and [`Lines`](crate::lines::CallLog), and the way to [`outputs`](crate::outputs) and
-//! [`replies`](crate::replies).
+//! layer over [`Database`] and [`Lines`](crate::lines::CallLog), and the way to [`outputs`](crate::outputs),
+//! [`replies`](crate::replies) and [`tokens`](crate::tokens).
 
 use telegraft_ports::{Cause, cause::BadReply};
 use telegraft_sqlite::{Continuity, Database, FileUse, Rows, SqlEnd, StoreError, Value, stored_files::StoredFile};
@@ -19,6 +19,7 @@ use crate::{
     replies::{AwaitedRead, ReplyWishes},
     stack::Stack,
     state::{CallState, GuestState},
+    tokens::SecretTokens,
 };
 
 /// Maximum bytes that a short read may pass to the host. Handling them takes time but no fuel, and entries wait
@@ -61,6 +62,7 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
     offer_files(&mut linker).map_err(CompilerError::engine)?;
     offer_replies(&mut linker).map_err(CompilerError::engine)?;
     offer_continuity(&mut linker).map_err(CompilerError::engine)?;
+    offer_tokens(&mut linker).map_err(CompilerError::engine)?;
     let get = |mut store: CallerStore<'_>, (name,)| settings::Host::get(store.data_mut(), name);
     let mut settings = linker.interface(&Contract::V0_2.qualified_name("settings")).map_err(CompilerError::engine)?;
     settings.function("get", get).map_err(CompilerError::engine)?;
@@ -151,6 +153,16 @@ fn offer_continuity(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
     })?;
     instance.function("generation", |mut store, ()| {
         Ok(store.data_mut().continuity()?.map_or(0, |record| record.generation))
+    })
+}
+
+/// Defines the function of the WIT interface `tokens`.
+fn offer_tokens(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("tokens"))?;
+    instance.function("new-secret", |mut store, ()| {
+        let state = store.data_mut();
+        state.count_passed_bytes(LOOKUP_BYTES)?;
+        Ok(state.call.tokens.as_mut().map(SecretTokens::issue))
     })
 }
 

@@ -31,6 +31,7 @@ use crate::{
     slots::{Capacity, CapacityShare},
     stack::Stack,
     state::{CallState, GuestState, exhaustion_fault},
+    tokens::{SecretTokens, public_entropy},
     traps::{self, engine_fault, module_rejection, trap_cause},
     watch,
 };
@@ -78,6 +79,8 @@ pub struct Guest {
     /// Set if the instance can be restored.
     origin: Option<RestoreState>,
     restored: bool,
+    /// Whether the module imports `tokens`, and so must not see the entropy from which they follow.
+    hides_entropy: bool,
     /// Set if the instance may be kept between calls: its slot, and its part of the host's memory budget. This field is
     /// last, so that both are returned only after the store has freed the instance.
     kept: Option<(CapacityShare, MemoryReservation)>,
@@ -259,6 +262,7 @@ impl Guest {
                     awaited_read: None,
                     origin: None,
                     restored: false,
+                    hides_entropy: prepared.imports_interface("tokens"),
                     kept: None,
                 })
             }
@@ -345,7 +349,16 @@ impl Guest {
         }
         let wishes = ReplyWishes::new(ask.deferral());
         let random = RandomStream::new(ctx.entropy, is_read);
-        let call = CallState { database: Some(database), time_us: ctx.time_us, wishes, random, ..CallState::default() };
+        let tokens = (!is_read).then(|| SecretTokens::new(ctx.entropy));
+        let call = CallState {
+            database: Some(database),
+            time_us: ctx.time_us,
+            wishes,
+            random,
+            tokens,
+            ..CallState::default()
+        };
+        let ctx = if self.hides_entropy { Context { entropy: public_entropy(ctx.entropy), ..ctx } } else { ctx };
         let (mut call, answer) = self.call(call, |store, exports| exports.ask(store, ctx, ask));
         self.awaited_read = call.wishes.take_awaited_read();
         let answer = match answer {

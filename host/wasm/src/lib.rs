@@ -31,6 +31,7 @@
 //! | `budgeted` | the memory of the lists that a guest passes to an import |
 //! | `any_type`, `allocator` | the type of imports that only fail; the stack limit of a guest's allocator, within an import |
 //! | `clock`, `random`, `printing`, `handles` | the data behind WASI |
+//! | `tokens` | secret tokens, and the entropy that a module with them sees |
 //! | `outgoing` | which calls of HTTP servers and other machines a module may make |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
 //! | `grace` | the time after the end of a call in which an interpreter can log where it was |
@@ -72,6 +73,7 @@ mod slots;
 mod spares;
 mod stack;
 mod state;
+mod tokens;
 mod traps;
 mod wasi;
 mod watch;

@@ -8,7 +8,7 @@ use wasmtime::ResourceLimiter;
 
 use crate::{
     clock::MonotonicClock, engine::TABLE_ELEMENTS_MAX, handles::HandleTable, limits::InstanceLimits, lines::CallLog,
-    printing::StandardStreams, random::RandomStream, replies::ReplyWishes, stack::without_stack,
+    printing::StandardStreams, random::RandomStream, replies::ReplyWishes, stack::without_stack, tokens::SecretTokens,
 };
 
 /// Bytes beyond its limit that an interpreter may take in a [`Grace`], to format a stack.
@@ -55,6 +55,8 @@ pub(crate) struct CallState {
     pub clock: MonotonicClock,
     /// The random bytes of WASI.
     pub random: RandomStream,
+    /// The source of the import `tokens`; `None` unless the call is a write or a migration.
+    pub tokens: Option<SecretTokens>,
     /// The standard output and error of WASI.
     pub streams: StandardStreams,
 }

@@ -83,6 +83,7 @@ export class MemoryStore extends Store {
   generation = 0n;
   /** The time of the current write or read. */
   #timeUs = 0n;
+  #isInRead = false;
 
   /** @deprecated Use `rows` and `execute`. */
   readonly database: Database = new Database(this);
@@ -212,6 +213,10 @@ export class MemoryStore extends Store {
     };
   }
 
+  override hostSecretToken(): string | null {
+    return this.#isInRead ? null : (this.rows("SELECT lower(hex(randomblob(16)))").rows[0][0] as string);
+  }
+
   sendRequest(http: HostRequest, callback?: Callback): void {
     const headers = http.headers.flatMap(({ name, value, secret }) => [name, value, secret ?? null]);
     const params = [callback?.handler ?? null, callback?.value ?? NOTHING, http.method, http.url, http.body, http.timeoutMs, ...headers];
@@ -251,6 +256,7 @@ export class MemoryStore extends Store {
     this.#ask("stamp", [timeUs, ...entropy].map((number) => BigInt.asIntN(64, number)));
     this.#ask("begin", [kind]);
     this.#timeUs = timeUs;
+    this.#isInRead = kind === "read";
     this.waits = false;
     this.answeringRead = undefined;
     const wasInModule = this.isInModule;
@@ -262,6 +268,7 @@ export class MemoryStore extends Store {
       return result;
     } finally {
       this.isInModule = wasInModule;
+      this.#isInRead = false;
       this.#ask("end", [hasSucceeded]);
     }
   }

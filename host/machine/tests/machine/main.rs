@@ -48,5 +48,6 @@ mod steps;
 mod stored_schemas;
 mod templates;
 mod text;
+mod tokens;
 mod transfer;
 mod trial;

@@ -16,8 +16,8 @@ use crate::BuildError;
 const VERSIONS: [&str; 2] = ["0.2.0", "0.1.0"];
 
 /// The interfaces that a module may import.
-const IMPORTABLE_INTERFACES: [&str; 10] =
-    ["alarms", "calls", "continuity", "events", "files", "log", "replies", "settings", "store", "types"];
+const IMPORTABLE_INTERFACES: [&str; 11] =
+    ["alarms", "calls", "continuity", "events", "files", "log", "replies", "settings", "store", "tokens", "types"];
 
 /// The full name of an interface in a version of the contract.
 fn interface(name: &str, version: &str) -> String {

@@ -23,7 +23,7 @@ const MODULE: &str = include_str!("python/module.py");
 const SOURCES: &str = include_str!("python/sources.py");
 const MISTYPED: &str = include_str!("python/mistyped.py");
 
-const FILES: [(&str, &str); 12] = [
+const FILES: [(&str, &str); 13] = [
     ("module.py", MODULE),
     ("sources.py", SOURCES),
     ("ticketing.py", include_str!("python/ticketing.py")),
@@ -32,6 +32,7 @@ const FILES: [(&str, &str); 12] = [
     ("test_calls.py", include_str!("python/test_calls.py")),
     ("test_module.py", include_str!("python/test_module.py")),
     ("test_parts.py", include_str!("python/test_parts.py")),
+    ("test_tokens.py", include_str!("python/test_tokens.py")),
     ("proto/lab.proto", include_str!("python/lab.proto")),
     ("proto/loyalty.proto", include_str!("python/loyalty.proto")),
     ("proto/mirror.proto", include_str!("../../../../tests/modules/mirror/proto/mirror.proto")),
@@ -350,7 +351,7 @@ fn a_module_in_python_has_no_silent_wrong_value_and_its_mistakes_name_their_caus
     ensure!(said.matches("during the build").count() == 1, "{said}");
 
     let (succeeded, printed) = python(&project.folder, &["-m", "unittest"])?;
-    ensure!(succeeded && printed.contains("Ran 18 tests"), "{printed}");
+    ensure!(succeeded && printed.contains("Ran 19 tests"), "{printed}");
 
     let mut rig = Rig::new(&fs::read(built.file)?)?;
     all([

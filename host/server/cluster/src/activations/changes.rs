@@ -81,6 +81,7 @@ fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
         "telegraft:machine/calls" | "telegraft:machine/settings" => Some(ClusterFeature::Calls),
         "telegraft:machine/files" => Some(ClusterFeature::Files),
         "telegraft:machine/replies" | "telegraft:machine/continuity" => Some(ClusterFeature::GeneralServices),
+        "telegraft:machine/tokens" => Some(ClusterFeature::ProjectAccess),
         interface if interface.starts_with("wasi:") => Some(ClusterFeature::Wasi),
         _ => None,
     };

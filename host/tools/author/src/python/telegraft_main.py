@@ -18,7 +18,7 @@ Machine = component.Machine
 Downgrade = getattr(component, "Downgrade", object)
 
 # A component imports all of its world, and each further interface needs a higher feature level.
-if "telegraft.replies" in sys.modules or "telegraft.continuity" in sys.modules:
+if any(f"telegraft.{name}" in sys.modules for name in ("replies", "continuity", "tokens")):
     world = "full-state-machine"
 elif "telegraft.files" in sys.modules:
     world = "state-machine-with-files"

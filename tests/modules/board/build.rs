@@ -1,0 +1,5 @@
+//! Generates Rust code from the service that the module implements.
+
+fn main() -> Result<(), telegraft_guest_build::Error> {
+    telegraft_guest_build::compile("proto/board.proto")
+}
