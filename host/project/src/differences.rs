@@ -4,10 +4,14 @@ use std::collections::BTreeMap;
 
 use telegraft_directory::{BUILT_IN_ROLES, Grant, has_full_manifest};
 use telegraft_ports::{limit_names::LIMITS, sizes::format_size};
-use telegraft_proto::v1::{Deployment, FileStorage, Manifest, Revision, Route, SignInRules, WantedMachines};
+use telegraft_proto::v1::{
+    Deployment, FileStorage, Manifest, Revision, Route, SignInRules, UserGroup, VisitorRules, WantedMachines,
+};
 use telegraft_site::{
     files::describe_place,
+    groups::{Candidate, is_member},
     sign_in::{allows, issuer_of_ids},
+    visitors,
 };
 
 use crate::text::{counted, printable, short_digest};
@@ -116,7 +120,9 @@ fn entry_facts(entry: &WantedMachines, has_hashes: bool) -> Vec<(String, String)
 
 /// Who may sign in, and what they get.
 fn describe_sign_in(rules: Option<&SignInRules>) -> Vec<String> {
-    let Some(SignInRules { providers, grants, claims, days }) = rules else { return vec!["sign-in ENDS".to_owned()] };
+    let Some(SignInRules { providers, grants, claims, days, groups }) = rules else {
+        return vec!["sign-in ENDS".to_owned()];
+    };
     let life = counted(u64::from(*days), "day");
     let mut lines =
         vec![format!("a login gets {} for {life}, with the claims {}", bracketed_list(grants), bracketed_list(claims))];
@@ -127,6 +133,27 @@ fn describe_sign_in(rules: Option<&SignInRules>) -> Vec<String> {
             lines.push(format!("the users of {} keep their ids from {}", one.name, one.former_issuer));
         }
     }
+    for group in groups {
+        let members = bracketed_list(&[group.addresses.as_slice(), group.claims.as_slice()].concat());
+        let provider = if group.provider.is_empty() { String::new() } else { format!(" of {}", group.provider) };
+        let grants = bracketed_list(&group.grants);
+        lines.push(printable(&format!("the group {} gets {grants}: {members}{provider}", group.name)));
+    }
+    lines
+}
+
+/// What visitors may call.
+fn describe_visitors(rules: Option<&VisitorRules>) -> Vec<String> {
+    let Some(rules) = rules.filter(|rules| !rules.open.is_empty()) else {
+        return vec!["visitors may call no method".to_owned()];
+    };
+    let entries = rules.open.iter();
+    let mut lines: Vec<String> =
+        entries.map(|one| format!("ANYONE may call {} in {}", bracketed_list(&one.methods), one.machines)).collect();
+    lines.push(format!(
+        "an address may make {} a minute",
+        counted(u64::from(visitors::calls_per_minute(rules)), "call")
+    ));
     lines
 }
 
@@ -147,8 +174,24 @@ pub(crate) fn newly_granted(was: &SignInRules, is: &SignInRules) -> Option<Strin
     let is_known = |new: &str| was.grants.iter().any(|old| grant_includes(Grant::split(old), Grant::split(new)));
     let grants: Vec<String> = is.grants.iter().filter(|new| !is_known(new)).cloned().collect();
     let mut found = Vec::from_iter((!grants.is_empty()).then(|| format!("the grants {}", bracketed_list(&grants))));
+    for group in &is.groups {
+        if !group.grants.iter().all(|grant| is_granted_to_members(&was.groups, group, grant)) {
+            found.push(format!("the grants of the group {}", group.name));
+        }
+    }
     found.extend((is.days > was.days).then(|| format!("{} days instead of {}", is.days, was.days)));
     (!found.is_empty()).then(|| found.join(" and "))
+}
+
+/// Whether one of the groups `was` has given each member of `group` this grant already.
+fn is_granted_to_members(was: &[UserGroup], group: &UserGroup, grant: &str) -> bool {
+    let has_grant =
+        |old: &&UserGroup| old.grants.iter().any(|one| grant_includes(Grant::split(one), Grant::split(grant)));
+    let was_member = |user: Candidate<'_>| was.iter().filter(has_grant).any(|old| is_member(old, user));
+    let nobody = Candidate { provider: Some(&group.provider), email: "", claims: &[] };
+    // A pattern also matches the narrower ones.
+    group.addresses.iter().all(|email| was_member(Candidate { email, ..nobody }))
+        && group.claims.chunks(1).all(|claims| was_member(Candidate { claims, ..nobody }))
 }
 
 /// Whether a grant gives all that another one does. A custom role may change, so it compares only with itself.
@@ -208,6 +251,9 @@ pub(crate) fn serving_differences(was: &Deployment, is: &Deployment) -> Vec<Stri
     }
     if was.sign_in != is.sign_in {
         lines.extend(describe_sign_in(is.sign_in.as_ref()));
+    }
+    if was.visitors != is.visitors {
+        lines.extend(describe_visitors(is.visitors.as_ref()));
     }
     if was.files != is.files {
         lines.extend(describe_file_storage(was.files.as_ref(), is.files.as_ref()));
@@ -273,6 +319,23 @@ mod tests {
         }
         let both = newly_granted(&present, &rules("read@front", 8));
         assert_eq!(both.as_deref(), Some("the grants [read@front] and 8 days instead of 7"));
+    }
+
+    #[test]
+    fn a_further_member_of_a_group_gets_more() {
+        let rules = |address: &str| {
+            let group = UserGroup {
+                name: "staff".to_owned(),
+                grants: vec!["staff@a".to_owned()],
+                addresses: vec![address.to_owned()],
+                ..UserGroup::default()
+            };
+            SignInRules { groups: vec![group], ..SignInRules::default() }
+        };
+        assert_eq!(newly_granted(&rules("*@a.test"), &rules("ada@a.test")), None);
+        for present in [rules("ada@a.test"), SignInRules::default()] {
+            assert_eq!(newly_granted(&present, &rules("*@a.test")).as_deref(), Some("the grants of the group staff"));
+        }
     }
 
     #[test]

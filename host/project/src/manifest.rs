@@ -116,6 +116,7 @@ fn check_deployment(deployment: &Deployment, all: &[WantedMachines]) -> Result<(
     ensure(is_same, "`deployment.modules` must list the modules of `machines`, in their order")?;
     let names: Vec<String> = all.iter().map(|entry| entry.machines.clone()).collect();
     deployment.sign_in.iter().try_for_each(|rules| check_sign_in(rules, &names))?;
+    deployment.visitors.iter().try_for_each(|rules| telegraft_site::visitors::check(rules, &names))?;
     deployment.files.iter().try_for_each(|storage| files::check(storage, &names))?;
     route::parse_routes(routes, &names).map(drop).map_err(|(place, why)| format!("route {}: {why}", place + 1))
 }

@@ -5,7 +5,10 @@
 
 use telegraft_proto::v1::{self, Project};
 
-use crate::route::{Route, covering_selector, parse_routes};
+use crate::{
+    route::{Route, covering_selector, parse_routes},
+    visitors,
+};
 
 /// Removes from the project `then`, which is being restored, whatever the project no longer allows `now`. Returns the
 /// names of the domains, routes and features that this has changed.
@@ -20,6 +23,12 @@ pub fn apply_current_restrictions(then: &mut Project, now: &Project) -> Vec<Stri
     if earlier.sign_in.is_some() && earlier.sign_in != newest.sign_in {
         earlier.sign_in = newest.sign_in;
         closed.push("sign-in".to_owned());
+    }
+    if let Some(old) = earlier.visitors.take() {
+        earlier.visitors = newest.visitors.map(|new| visitors::narrowed(&old, &new));
+        if earlier.visitors != Some(old) {
+            closed.push("visitors".to_owned());
+        }
     }
     if let Some(old) = earlier.files.take() {
         // The storage is the present one, because the objects are there now. The methods that allow uploads are the
@@ -142,6 +151,21 @@ mod tests {
             let mut then = project(then);
             apply_current_restrictions(&mut then, &project(now));
             assert_eq!(then, project(restored));
+        }
+    }
+
+    #[test]
+    fn a_restore_opens_no_method_to_visitors() {
+        let project = |is_open: bool| {
+            let open = vec![v1::OpenMethods { machines: "a".into(), methods: vec!["a.A/B".into()] }];
+            let visitors = is_open.then_some(v1::VisitorRules { open, calls_per_minute: 0 });
+            Project { current: Some(v1::Deployment { visitors, ..Default::default() }), ..Project::default() }
+        };
+        for (was_open, is_open) in [(true, true), (true, false), (false, true)] {
+            let mut then = project(was_open);
+            let closed = apply_current_restrictions(&mut then, &project(is_open));
+            assert_eq!(then, project(was_open && is_open));
+            assert_eq!(closed == ["visitors"], was_open && !is_open);
         }
     }
 

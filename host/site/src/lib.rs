@@ -13,9 +13,11 @@
 //! | `page_file` | a file's content type, ranges and compression |
 //! | [`page_headers`] | a project's own headers for its files |
 //! | [`sign_in`] | who may sign in, and the ids of such users |
+//! | [`groups`] | which users have further grants |
+//! | [`visitors`] | which methods are open to callers without credentials |
 //! | [`files`] | what is taken from an upload, and how it is served |
 //! | [`credentials`] | under which names a project has the bucket's key and its clients' secrets |
-//! | [`closing`] | the routes and domains that no restore reopens |
+//! | [`closing`] | the routes, methods and domains that no restore reopens |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -25,6 +27,7 @@ pub mod closing;
 pub mod credentials;
 pub mod delivery;
 pub mod files;
+pub mod groups;
 mod id;
 pub mod page;
 mod page_file;
@@ -35,6 +38,7 @@ pub mod path;
 pub mod route;
 pub mod sign_in;
 pub mod signature;
+pub mod visitors;
 
 /// The path at which a page learns the addresses of the hosts, and its project's values.
 pub const CONFIG_PATH: &str = "/telegraft.json";
@@ -74,6 +78,12 @@ pub fn check_domain(domain: &str) -> Result<(), String> {
         "{domain:?} is not a DNS name of the project's own: write one in lowercase, without a scheme or a port, such as \
          app.example.com or app.localhost"
     ))
+}
+
+/// Whether a deployment has visitors or groups of users, which hosts below feature level 13 do not know.
+#[must_use]
+pub fn has_access_rules(deployment: &telegraft_proto::v1::Deployment) -> bool {
+    deployment.visitors.is_some() || deployment.sign_in.as_ref().is_some_and(|rules| !rules.groups.is_empty())
 }
 
 fn hex(bytes: &[u8]) -> String {

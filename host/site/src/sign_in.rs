@@ -24,7 +24,7 @@ pub const DAYS_MAX: u32 = 90;
 pub const DAY_US: u64 = 86_400_000_000;
 
 /// Maximum number of providers, grants, claims, scopes and parameters.
-const LIST_MAX: usize = 16;
+pub(crate) const LIST_MAX: usize = 16;
 /// Maximum length of a provider's name, and of its other texts, in bytes.
 const NAME_BYTES_MAX: usize = 32;
 const TEXT_BYTES_MAX: usize = 255;
@@ -78,6 +78,13 @@ pub fn is_user_id(principal: &str) -> bool {
     digits.len() == 2 * ID_BYTES && digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
+/// The address of a test user of `telegraft dev`.
+#[must_use]
+pub fn address_of_test_user(name: &str) -> String {
+    let domain = if name.contains('@') { "" } else { "@example.test" };
+    format!("{name}{domain}").to_ascii_lowercase()
+}
+
 /// The name by which a manifest and an operator give the secret of a provider's client.
 #[must_use]
 pub fn secret_name(provider: &str) -> String {
@@ -87,7 +94,12 @@ pub fn secret_name(provider: &str) -> String {
 /// Whether a provider's user may sign in. `email` is verified and in lowercase, or else empty.
 #[must_use]
 pub fn allows(provider: &SignInProvider, email: &str) -> bool {
-    provider.allow.iter().any(|entry| match entry.strip_prefix('*') {
+    has_address(&provider.allow, email)
+}
+
+/// Whether one of these addresses and patterns matches a verified address.
+pub(crate) fn has_address(patterns: &[String], email: &str) -> bool {
+    patterns.iter().any(|entry| match entry.strip_prefix('*') {
         Some(suffix) => email.ends_with(suffix),
         None => entry == email,
     })
@@ -99,12 +111,12 @@ pub fn is_within(grant: &str, machines: &[String]) -> bool {
     grant.split_once('@').is_some_and(|(_, granted)| machines.iter().any(|own| Selector(own).covers(granted)))
 }
 
-/// Checks the rules, apart from the form and the reach of their grants.
+/// Checks the rules, apart from their groups, and the form and the reach of their grants.
 ///
 /// # Errors
 ///
 /// Says what is wrong.
-pub fn check(SignInRules { providers, grants, claims, days }: &SignInRules) -> Result<(), String> {
+pub fn check(SignInRules { providers, grants, claims, days, .. }: &SignInRules) -> Result<(), String> {
     if [providers.len(), grants.len(), claims.len()].into_iter().any(|count| count > LIST_MAX) {
         return Err(format!("sign-in has at most {LIST_MAX} providers, {LIST_MAX} grants and {LIST_MAX} claims"));
     }
@@ -183,7 +195,7 @@ fn is_word_list(words: &[String]) -> bool {
     words.len() <= LIST_MAX && words.iter().all(|word| is_word(word))
 }
 
-fn is_word(text: &str) -> bool {
+pub(crate) fn is_word(text: &str) -> bool {
     (1..=TEXT_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
@@ -196,7 +208,7 @@ fn is_issuer(text: &str) -> bool {
 }
 
 /// Whether an entry of `allow` is `*`, `*@DOMAIN` or an address, in lowercase.
-fn is_pattern(text: &str) -> bool {
+pub(crate) fn is_pattern(text: &str) -> bool {
     let is_part = |part: &str| is_word(part) && !part.contains(['*', '@']) && part == part.to_ascii_lowercase();
     text == "*" || text.split_once('@').is_some_and(|(user, domain)| (user == "*" || is_part(user)) && is_part(domain))
 }

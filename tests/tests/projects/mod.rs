@@ -17,6 +17,7 @@ mod routes;
 mod scenarios;
 mod sign_in;
 mod socket;
+mod visitors;
 mod webhooks;
 
 use std::fs;

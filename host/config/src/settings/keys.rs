@@ -179,7 +179,7 @@ keys! {
     "shutdown.grace", shutdown.grace, duration, "TIME", "Time in which calls under way may end after shutdown.delay; by default 10s unless client_listen and peer_listen are on loopback";
     "web.allowed_origins", web.allowed_origins, texts, "ORIGIN,…", "Origins of the web pages that may call this host, such as https://app.example.com; *: all";
     "web.allowed_names", web.allowed_names, texts, "NAME,…", "Further DNS names under which GET requests may reach the client port; *: all";
-    "web.trusted_proxies", web.trusted_proxies, texts, "NETWORK,…", "Proxies whose x-forwarded-for names the client of a route, such as 10.0.0.0/8";
+    "web.trusted_proxies", web.trusted_proxies, texts, "NETWORK,…", "Proxies whose x-forwarded-for names the client of a route or a visitor, such as 10.0.0.0/8";
     "telemetry.log_level", telemetry.log_level, text, "LEVEL", "error, warn, info, debug, trace or off; or target=level,…";
     "telemetry.log_format", telemetry.log_format, log_format, "FORMAT", "text or json";
     "telemetry.slow_time", telemetry.slow_time, duration, "TIME", "Calls and commands that take this long are logged; 0s: none";

@@ -14,7 +14,7 @@ pub struct WebSettings {
     pub allowed_origins: Vec<String>,
     /// DNS names under which GET requests reach this host, in addition to those in the other settings.
     pub allowed_names: Vec<String>,
-    /// Networks of the proxies whose `x-forwarded-for` names the client of a route.
+    /// Networks of the proxies whose `x-forwarded-for` names the client of a route, or a visitor.
     pub trusted_proxies: Vec<String>,
 }
 

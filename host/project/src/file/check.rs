@@ -6,7 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use telegraft_directory::{BUILT_IN_ROLES, Grant, Permission, check_machines, machine_name_mistake};
 use telegraft_ports::{limit_names, settings, sizes::parse_size};
 use telegraft_proto::{Selector, v1};
-use telegraft_site::{check_domain, page_headers::Headers, route, signature::Signature};
+use telegraft_site::{
+    check_domain,
+    groups::{self, Candidate},
+    page_headers::Headers,
+    route, sign_in,
+    signature::Signature,
+};
 use toml::{Spanned, Value};
 
 use super::{
@@ -74,6 +80,7 @@ impl ProjectFile {
         self.sign_in_rules()?;
         self.check_files()?;
         // The modules are not built yet, so a placeholder stands for each method's full name.
+        self.visitor_rules(|_, _| Ok("a.A/B".to_owned()))?;
         self.routes(|_, _| Ok("a.A/B".to_owned())).map(drop)
     }
 
@@ -201,19 +208,36 @@ impl ProjectFile {
         Ok(all)
     }
 
-    /// The grants of test users, by name. All have those of `*`, which include what sign-in gives every user.
+    /// The grants of test users, by name. All have those of `*`, which include what sign-in gives every user. A
+    /// user who is listed also has the grants of the groups with that user's address.
     ///
     /// # Errors
     ///
-    /// A grant is malformed.
+    /// A grant is malformed, or no real user could have it.
     pub fn test_users(&self) -> Result<BTreeMap<&str, Vec<String>>, FileError> {
         let users = self.dev.users.iter().map(|(name, roles)| (&**name, roles)).chain([("*", &self.dev.roles)]);
         let mut all = BTreeMap::new();
         for (name, roles) in users {
             all.insert(name, roles.iter().map(|role| self.grant(role)).collect::<Result<Vec<_>, _>>()?);
         }
-        if let Some(sign_in) = &self.sign_in {
-            all.entry("*").or_default().extend_from_slice(sign_in.grants.get_ref());
+        let Some(rules) = self.sign_in_rules()? else { return Ok(all) };
+        if self.is_for_dev
+            && self.visitors.is_some()
+            && let Some(grant) = self.dev.roles.iter().chain(self.dev.users.values().flatten()).next()
+        {
+            let why = format!(
+                "no real user gets {grant} from [dev]: move it to [sign_in], or to a table [sign_in.groups.NAME]. Test \
+                 users have addresses such as ada@example.test"
+            );
+            return Err(self.error(grant.span(), why));
+        }
+        for (name, grants) in &mut all {
+            if *name == "*" {
+                grants.extend_from_slice(&rules.grants);
+            } else {
+                let email = sign_in::address_of_test_user(name);
+                grants.extend(groups::grants_of(&rules, Candidate { provider: None, email: &email, claims: &[] }));
+            }
         }
         Ok(all)
     }

@@ -26,6 +26,7 @@ pub struct Keys {
     pub routes: Table<Route>,
     pub page: Option<Spanned<Page>>,
     pub sign_in: Option<SignIn>,
+    pub visitors: Option<Spanned<Visitors>>,
     pub files: Option<Spanned<Files>>,
     pub clients: Clients,
     /// The permissions of custom roles.
@@ -128,6 +129,27 @@ pub struct SignIn {
     pub days: Option<u32>,
     #[serde(default)]
     pub providers: Table<Provider>,
+    #[serde(default)]
+    pub groups: Table<Group>,
+}
+
+/// Users who have further grants.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Group {
+    pub grants: Vec<String>,
+    pub addresses: Vec<String>,
+    /// A value or a list of values, by the claim's name.
+    pub claims: BTreeMap<String, Value>,
+    pub provider: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Visitors {
+    /// By the name or the prefix of their machines.
+    pub methods: Table<Vec<String>>,
+    pub calls_per_minute: Option<std::num::NonZeroU32>,
 }
 
 #[derive(Deserialize, Default)]

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use telegraft_proto::v1::{
-    DeployedModule, Deployment, HiddenValue, Manifest, Route, SignInRules, WantedMachines, WantedModule, WantedRole,
-    WantedSecret, WantedWebhook, hidden_value::Kind,
+    DeployedModule, Deployment, HiddenValue, Manifest, Route, SignInRules, VisitorRules, WantedMachines, WantedModule,
+    WantedRole, WantedSecret, WantedWebhook, hidden_value::Kind,
 };
 use telegraft_site::sign_in::secret_name;
 
@@ -24,6 +24,8 @@ pub struct BuildOutput {
     pub routes: Vec<Route>,
     /// From [`ProjectFile::upload_methods`].
     pub upload_methods: BTreeMap<String, String>,
+    /// From [`ProjectFile::visitor_rules`].
+    pub visitors: Option<VisitorRules>,
     /// The page's digest; empty if there is none.
     pub page: String,
 }
@@ -90,6 +92,7 @@ impl ProjectFile {
     fn deployment(&self, built: BuildOutput) -> Result<Deployment, FileError> {
         let modules = built.modules.into_iter().map(|(machines, one)| DeployedModule { machines, digest: one.digest });
         let mut deployment = Deployment { routes: built.routes, modules: modules.collect(), ..Deployment::default() };
+        deployment.visitors = built.visitors;
         if let Some(page) = &self.page {
             let Page { fallback, values, .. } = page.get_ref();
             deployment.page = built.page;

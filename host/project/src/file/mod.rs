@@ -7,6 +7,7 @@
 //! | `project` | the environments, and the lines of errors |
 //! | `check` | the rules that need no cluster |
 //! | `sign_in` | `[sign_in]` as the rules that hosts serve |
+//! | `visitors` | `[visitors]` as the rules that hosts serve |
 //! | `files` | `[files]` as the storage that hosts serve |
 //! | `warnings` | valid values that are probably mistakes |
 //! | `manifest` | what a deployment submits, and what `telegraft dev` leaves out of it |
@@ -19,10 +20,12 @@ mod project;
 mod sign_in;
 #[cfg(test)]
 mod tests;
+mod visitors;
 mod warnings;
 
 pub use keys::{
-    Clients, Destination, Dev, Files, Keys, Machines, Page, Provider, Route, Secret, SignIn, Signature, Table, Webhook,
+    Clients, Destination, Dev, Files, Group, Keys, Machines, Page, Provider, Route, Secret, SignIn, Signature, Table,
+    Visitors, Webhook,
 };
 pub use manifest::{BuildOutput, DeploymentInput, visible_url};
 pub use project::{DEV, ExternalRules, FileError, ProjectFile};

@@ -115,6 +115,40 @@ fn test_users_have_the_grants_of_sign_in() {
 }
 
 #[test]
+fn with_visitors_a_test_user_has_only_what_a_real_one_could() {
+    let staff = "[sign_in.groups.staff]\ngrants = ['admin@shop']\naddresses = ['Ada@example.test']\n[visitors]\n";
+    let project = file(&format!("{SIGN_IN}{staff}[dev]\nusers = {{ ada = [], bob = [] }}\n"), Some(DEV)).unwrap();
+    let users = project.test_users().unwrap();
+    assert_eq!(users["ada"], ["admin@shop"]);
+    assert!(users["bob"].is_empty());
+    let error = file(&format!("{SIGN_IN}{staff}[dev]\nusers.bob = ['read']\n"), Some(DEV)).err().unwrap();
+    assert!(error.why.contains("no real user gets read"), "{error}");
+}
+
+#[test]
+fn mistakes_in_groups_and_visitors_are_refused() {
+    for (more, words) in [
+        ("[sign_in.groups.a]\ngrants = ['admin']", "beyond the project"),
+        ("[sign_in.groups.a]\ngrants = ['read@shop']\naddresses = ['example.test']", "no address or domain"),
+        ("[sign_in.groups.a]\ngrants = ['read@shop']\nclaims.realm_access.roles = 'a'", "into quotes"),
+        ("[sign_in.groups.a]\ngrants = ['read@shop']\nprovider = 'other'", "no provider other"),
+        ("[visitors]\nmethods.'*' = ['List']", "not among the project's machines"),
+        ("[visitors]\ncalls_per_minute = 0", "nonzero"),
+    ] {
+        let error = file(&format!("{SIGN_IN}{more}"), None).err().unwrap();
+        assert!(error.why.contains(words), "{more}: {error}");
+    }
+}
+
+#[test]
+fn only_dev_gets_a_table_of_visitors_that_opens_nothing() {
+    for environment in [None, Some(DEV)] {
+        let rules = file("[visitors]", environment).unwrap().visitor_rules(|_, name| Ok(name.to_owned())).unwrap();
+        assert_eq!(rules.is_some(), environment.is_some());
+    }
+}
+
+#[test]
 fn mistakes_in_sign_in_are_refused() {
     for (right, wrong, why) in [
         ("write@shop", "write", "beyond the project"),

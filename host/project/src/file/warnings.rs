@@ -24,6 +24,12 @@ impl ProjectFile {
                 warnings.push(self.error(name.span(), format!("the provider {name}: {why}")));
             }
         }
+        for (name, group) in self.sign_in.iter().flat_map(|sign_in| &sign_in.groups) {
+            for entry in group.addresses.iter().filter(|entry| has_stray_punctuation(entry)) {
+                let why = format!("the group {name}: {entry:?} matches nobody. Write only the address");
+                warnings.push(self.error(name.span(), why));
+            }
+        }
         for machines in self.machines.values() {
             let secrets = machines.secrets.iter().map(|(name, secret)| (name, "variable", &secret.variable));
             let webhooks =

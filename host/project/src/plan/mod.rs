@@ -133,6 +133,7 @@ fn finish_plan(planner: Planner<'_>, sets_all: bool) -> Plan {
             (!new.headers.is_empty(), ClusterFeature::PageHeaders, "a page's `headers` need"),
             (new.sign_in.is_some(), ClusterFeature::Logins, "sign-in needs"),
             (new.files.is_some(), ClusterFeature::Files, "files need"),
+            (telegraft_site::has_access_rules(new), ClusterFeature::ProjectAccess, "visitors and groups of users need"),
         ] {
             if is_used && !feature.is_enabled_at(observed.level) {
                 plan.obstacles.push(format!("{subject} feature level {}: upgrade all hosts first", feature.level()));

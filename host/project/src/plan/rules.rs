@@ -8,6 +8,7 @@ use telegraft_proto::{
     Selector,
     v1::{AccessEntry, Destination, Setting, WantedMachines, WantedRole, access_entry::Kind},
 };
+use telegraft_site::groups::all_grants;
 
 use super::planner::{Planner, Purpose, ValueConflict};
 use crate::{
@@ -139,9 +140,11 @@ impl<'a> Planner<'a> {
     /// Checks that the roles of new sign-in grants exist. A misspelled role would lock all users out.
     pub(super) fn check_sign_in_roles(&mut self) {
         let Some(wanted) = deployment(self.revision).and_then(|new| new.sign_in.as_ref()) else { return };
-        for grant in &wanted.grants {
+        for grant in all_grants(wanted) {
             let served = self.before.current.as_ref().and_then(|old| old.sign_in.as_ref());
-            if self.purpose == Purpose::Submission && served.is_none_or(|old| !old.grants.contains(grant)) {
+            if self.purpose == Purpose::Submission
+                && served.is_none_or(|old| all_grants(old).all(|known| known != grant))
+            {
                 self.require_role("[sign_in]", Grant::split(grant).role);
             }
         }

@@ -70,6 +70,12 @@ sign_in.providers.work.base_scopes = ['openid'] | ['openid', 'email']
 sign_in.providers.work.parameters.audience = 'one' | 'two'
 sign_in.providers.work.former_issuer = 'https://a/old' | 'https://a/older'
 sign_in.providers.work.secret_variable = 'SIGN' | 'OTHER'
+!sign_in.groups.staff.grants = ['read@shop'] | ['write@shop']
+!sign_in.groups.staff.addresses = ['ann@b'] | ['bob@b']
+sign_in.groups.staff.claims.teams = ['a'] | 'b'
+sign_in.groups.staff.provider = 'work' | ''
+visitors.methods.shop = ['a.A/One'] | ['a.A/One', 'a.A/Two']
+visitors.calls_per_minute = 5 | 9
 !files.allow.shop = 'a.A/One' | 'a.A/Two'
 !files.bucket = 's3://one' | 's3://two'
 !files.endpoint = 'https://a' | 'https://b'
@@ -92,7 +98,8 @@ dev.users.ann = ['read'] | ['write']";
 const ENTRIES: [&str; 3] = ["shop", "team/*", "team/vip"];
 
 /// The paths that begin like the first need the second, besides those with `!`.
-const NEEDS: [(&str, &str); 8] = [
+const NEEDS: [(&str, &str); 9] = [
+    ("visitors.", "visitors.methods.shop"),
     ("files.", "machines.shop.secrets.pay.dev"),
     ("files.", "files.allow.shop"),
     ("files.", "machines.shop.secrets.sign.variable"),
@@ -210,6 +217,7 @@ impl File {
         let mut built =
             BuildOutput { routes: file.routes(|_, method| Ok(method.to_owned()))?, ..BuildOutput::default() };
         built.upload_methods = file.upload_methods(|_, method| Ok(method.to_owned()))?;
+        built.visitors = file.visitor_rules(|_, method| Ok(method.to_owned()))?;
         for (machines, folder) in file.machines.iter().filter_map(|(name, keys)| Some((name, keys.module.as_ref()?))) {
             let source = folder.get_ref().display().to_string();
             let digest = source.repeat(32);

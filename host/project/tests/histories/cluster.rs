@@ -254,7 +254,7 @@ impl Cluster {
     /// Notes what hosts serve, under the paths of the file.
     fn serve(
         &mut self,
-        Deployment { domains, routes, page, fallback, values, headers, sign_in, files, .. }: &Deployment,
+        Deployment { domains, routes, page, fallback, values, headers, sign_in, files, visitors, .. }: &Deployment,
     ) {
         self.state.facts.retain(|key, _| split_key(key).1 != "serves");
         let mut put = |path: &str, value: &str| {
@@ -274,6 +274,21 @@ impl Cluster {
         put("sign_in.grants", &sign_in.grants.join(","));
         put("sign_in.claims", &sign_in.claims.join(","));
         put("sign_in.days", &sign_in.days.to_string());
+        for group in &sign_in.groups {
+            let table = format!("sign_in.groups.{}", group.name);
+            put(&format!("{table}.grants"), &group.grants.join(","));
+            put(&format!("{table}.addresses"), &group.addresses.join(","));
+            put(&format!("{table}.provider"), &group.provider);
+            for (name, value) in group.claims.iter().filter_map(|claim| claim.split_once('=')) {
+                put(&format!("{table}.claims.{name}"), value);
+            }
+        }
+        if let Some(rules) = visitors {
+            put("visitors.calls_per_minute", &rules.calls_per_minute.to_string());
+            for entry in &rules.open {
+                put(&format!("visitors.methods.{}", entry.machines), &entry.methods.join(","));
+            }
+        }
         for one in sign_in.providers {
             for (key, value) in one.parameters.iter().filter_map(|parameter| parameter.split_once('=')) {
                 put(&format!("sign_in.providers.{}.parameters.{key}", one.name), value);

@@ -73,6 +73,8 @@ pub fn wanted(values: &Values) -> Facts {
                 put(format!("shop secret sign-in-{name}"), format!("{}|https://a", text(path)));
                 put(format!("- serves {path}"), "shop".into());
             }
+            ["sign_in", "groups", _, "provider"] if *value == "''" => {}
+            ["visitors", ..] => put(format!("- serves {path}"), text(path)),
             ["sign_in", ..] => {
                 put(format!("- serves {path}"), text(path));
                 for (key, usual) in
@@ -198,6 +200,12 @@ impl Attempt<'_> {
             if self.new.kind == Kind::Rollback && self.before.get(key).is_some_and(|has| gives_more(key, has, wanted)) {
                 obstacles.push((key.clone(), Some(BROKEN.to_owned())));
             }
+            if self.new.kind == Kind::Rollback
+                && key == "- serves sign_in.groups.staff.grants"
+                && widens_group(&self.before.facts, &self.new.wanted)
+            {
+                obstacles.push((key.clone(), Some(BROKEN.to_owned())));
+            }
             if key.ends_with("files.former_clusters")
                 && self.new.kind == Kind::Rollback
                 && self.before.get(key) != Some(wanted.as_str())
@@ -291,6 +299,21 @@ fn gives_more(key: &str, has: &str, wanted: &str) -> bool {
         "- serves sign_in.days" => has.parse::<u32>().unwrap() < wanted.parse::<u32>().unwrap(),
         _ => false,
     }
+}
+
+/// Whether the group of the `wanted` facts gives a present login more.
+fn widens_group(present: &Facts, wanted: &Facts) -> bool {
+    let values =
+        |name: &str| [present, wanted].map(|facts| facts.get(&format!("- serves sign_in.groups.staff.{name}")));
+    let [had_grants, grants] = values("grants");
+    let [had_addresses, addresses] = values("addresses");
+    let [had_claim, claim] = values("claims.teams");
+    let [had_provider, provider] = values("provider");
+    let is_known = (had_grants == grants || had_grants.is_some_and(|had| had.starts_with("write@")))
+        && had_addresses == addresses
+        && (claim.is_none() || had_claim == claim)
+        && (had_provider.is_none() || had_provider == provider);
+    present.contains_key("- serves sign_in.grants") && !is_known
 }
 
 /// What becomes of a key that has left the file.

@@ -2,11 +2,16 @@
 //! directory needs a recent confirmation that the copy is current (`host::confirmations`), so that an isolated host
 //! does not accept a revoked token. And no stream outlasts its caller's credentials.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
+use http::Extensions;
 use telegraft_config::settings::Settings;
 use telegraft_directory::{Confirmation, Permission, State, SubscriptionPermissions};
-use telegraft_proto::internal::Identity;
+use telegraft_proto::internal::{Identity, VisitorPass};
 use telegraft_server_base::refusal::{Cause, Refusal, subscription_ended};
 use telegraft_server_member::host::{
     confirmations::{Confirmations, unconfirmed},
@@ -16,12 +21,15 @@ use telegraft_site::sign_in::is_user_id;
 use tokio::{
     sync::{Semaphore, watch},
     task::spawn_blocking,
+    time::Instant,
 };
 
 use crate::{
     credentials::{Authenticator, Credentials, DirectoryRecords, now_us},
     logins::{self, Logins},
-    who::{Scope, Who},
+    visitor_limits::{LimitedCall, OpenCall, VisitorLimits},
+    visitors::{DevPageRequest, VisitorRulesCache},
+    who::{Scope, Who, full_name},
 };
 
 /// Interval at which the credentials of a subscription are examined, for changes of the files with tokens and keys.
@@ -36,9 +44,34 @@ pub struct AuthenticatedCaller {
     directory: Arc<State>,
     /// The settings at that time.
     settings: Arc<Settings>,
+    /// Counts a visitor's call for its address, also while it is a stream.
+    _open_call: Option<Arc<OpenCall>>,
+}
+
+/// A call that may be open to visitors.
+pub struct VisitorCall<'a> {
+    /// Its credentials, which may be empty.
+    pub credentials: Credentials,
+    /// What they have proven.
+    pub who: Who,
+    /// The machine that it names.
+    pub machine: &'a str,
+    /// Its method; `None` if that is in its message.
+    pub method: Option<&'a str>,
+    /// The permission with which it would need no pass.
+    pub permission: Permission,
+    /// The client's address, behind any trusted proxies.
+    pub address: Option<IpAddr>,
+    /// Whether the host makes the call to prepare the client's own.
+    pub is_lookup: bool,
 }
 
 impl AuthenticatedCaller {
+    /// The caller.
+    pub fn who(&self) -> &Who {
+        &self.who
+    }
+
     /// What the caller was allowed when the call was admitted.
     fn allowance(&self) -> Allowance {
         Allowance::new(&self.who, &self.directory, &self.settings)
@@ -98,13 +131,22 @@ pub struct Guard {
     directory: watch::Receiver<Arc<State>>,
     confirmations: Arc<Confirmations>,
     logins: Option<Arc<Logins>>,
+    visitor_rules: Arc<VisitorRulesCache>,
+    visitor_limits: Arc<VisitorLimits>,
 }
 
 impl Guard {
     /// Creates the guard of a host.
     pub fn new(authenticator: Arc<Authenticator>, host: &HostState) -> Self {
         let logins = Some(Arc::new(Logins::new(authenticator.clone(), host)));
-        Self { authenticator, directory: host.directory.subscribe(), confirmations: host.confirmations.clone(), logins }
+        Self {
+            authenticator,
+            directory: host.directory.subscribe(),
+            confirmations: host.confirmations.clone(),
+            logins,
+            visitor_rules: Arc::default(),
+            visitor_limits: Arc::default(),
+        }
     }
 
     /// Creates the guard of a host that has no directory yet, so that only its settings give permissions.
@@ -115,6 +157,8 @@ impl Guard {
             confirmations: Arc::new(Confirmations::waived(directory.clone())),
             directory,
             logins: None,
+            visitor_rules: Arc::default(),
+            visitor_limits: Arc::default(),
         }
     }
 
@@ -169,6 +213,59 @@ impl Guard {
         Ok(())
     }
 
+    /// Returns the caller of a request with these `extensions`. After a [`DevPageRequest`], it needs permissions.
+    pub async fn apply_dev_rules(&self, who: Who, extensions: &Extensions) -> Result<Who, Refusal> {
+        if extensions.get::<DevPageRequest>().is_none() {
+            return Ok(who);
+        }
+        let mut who = who.with_need_of_permission();
+        Box::pin(self.confirm_roles(&mut who)).await.map(|()| who)
+    }
+
+    /// Whether any project has opened a method to visitors. This host's copy of the directory may be outdated, which
+    /// is safe, because a pass needs a confirmation.
+    pub fn has_open_methods(&self) -> bool {
+        let directory = self.directory.borrow().clone();
+        self.visitor_rules.has_open_methods(&directory)
+    }
+
+    /// Gives a call a pass for the methods that are open on its machine. Returns `None` if it needs none, or gets none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an anonymous caller's address has reached its limit, or if no majority confirms the rules.
+    pub async fn admit_visitor(&self, call: VisitorCall<'_>) -> Result<Option<AuthenticatedCaller>, Refusal> {
+        let VisitorCall { credentials, who, machine, method, permission, address, is_lookup } = call;
+        let machine = full_name(machine);
+        let copy = self.directory.borrow().clone();
+        if who.has_permission(&self.settings().access, &copy, permission, Scope::Machine(machine))
+            || self.visitor_rules.open_machine(&copy, machine).is_none()
+        {
+            return Ok(None);
+        }
+        let directory = self.confirmations.recent().await?;
+        let Some(mut open) = self.visitor_rules.open_machine(&directory, machine) else { return Ok(None) };
+        open.methods.retain(|name| method.is_none_or(|called| called == name));
+        // Only its own project vouches for the claims of a login, so no other project may see them.
+        if open.methods.is_empty() || who.is_user_of_other_project(&open.project) {
+            return Ok(None);
+        }
+        let mut open_call = None;
+        if who.identity().is_none() {
+            let calls_per_minute = open.calls_per_minute;
+            let limited = LimitedCall { project: &open.project, address, calls_per_minute, is_counted: !is_lookup };
+            open_call = Some(Arc::new(self.visitor_limits.admit(limited, Instant::now())?));
+        }
+        let who = who.with_visitor_pass(VisitorPass { machine: machine.to_owned(), methods: open.methods });
+        Ok(Some(AuthenticatedCaller { _open_call: open_call, ..self.remember_caller(credentials, who) }))
+    }
+
+    /// Whether a `directory` still opens all that a pass has.
+    fn is_still_open(&self, pass: &VisitorPass, directory: &State) -> bool {
+        let open = self.visitor_rules.open_machine(directory, &pass.machine);
+        open.is_some_and(|open| pass.methods.iter().all(|method| open.methods.contains(method)))
+    }
+
     /// Refuses a caller that lacks a permission.
     pub fn check(&self, who: &Who, permission: Permission, scope: Scope<'_>) -> Result<(), Refusal> {
         let is_permitted = who.has_permission(&self.settings().access, &self.directory.borrow(), permission, scope);
@@ -183,7 +280,7 @@ impl Guard {
     /// Keeps the credentials of a call that may be a subscription.
     pub fn remember_caller(&self, credentials: Credentials, who: Who) -> AuthenticatedCaller {
         let directory = self.directory.borrow().clone();
-        AuthenticatedCaller { credentials, who, directory, settings: self.settings() }
+        AuthenticatedCaller { credentials, who, directory, settings: self.settings(), _open_call: None }
     }
 
     /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
@@ -212,7 +309,9 @@ impl Guard {
                 drop(state);
                 // Most entries of the directory are about something else.
                 let has_changed = |state: &Arc<State>| {
-                    !seen_edition.has_access_of(state) || state.configuration.version() != seen_configuration
+                    !seen_edition.has_access_of(state)
+                        || !seen_edition.has_rules_of(state)
+                        || state.configuration.version() != seen_configuration
                 };
                 let changed = async { guard.directory.wait_for(has_changed).await.map(drop) };
                 if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
@@ -254,6 +353,9 @@ impl Guard {
         allowed: &Allowance,
         directory: &State,
     ) -> Result<Who, Refusal> {
+        if who.visitor_pass().is_some_and(|pass| !self.is_still_open(pass, directory)) {
+            return Err(subscription_ended(Cause::Resume, "the methods that visitors may call have changed"));
+        }
         let current = self.authenticate(credentials, None).await?;
         let [after, before] = [&current, who]
             .map(|who| who.identity().map(|identity| (&identity.actor, &identity.grants, &identity.claims)));
@@ -294,7 +396,9 @@ impl Guard {
 
     fn depends_on_directory(&self, who: &Who) -> bool {
         let settings = self.settings();
-        who.has_stored_credentials(&settings.access) || who.has_stored_role(&settings.access, &self.directory.borrow())
+        who.visitor_pass().is_some()
+            || who.has_stored_credentials(&settings.access)
+            || who.has_stored_role(&settings.access, &self.directory.borrow())
     }
 
     /// Has the authenticator identify a caller, on another thread if that takes long.

@@ -270,12 +270,11 @@ fn identity_of(claims: &Map<String, Value>, settings: &IssuerSettings) -> Result
     // The conversion saturates.
     let expires_s = claims.get("exp").and_then(Value::as_f64).unwrap_or_default() as u64;
     Ok(Identity {
-        route: None,
-        fence: None,
         actor: Some(Actor { principal: settings.principal(subject), proof: PROOF.to_owned(), address: String::new() }),
         grants: [settings.grants.clone(), jwt_grants].concat(),
         claims: module_claims,
         expires_us: expires_s.saturating_add(LEEWAY_S).saturating_mul(1_000_000),
+        ..Identity::default()
     })
 }
 

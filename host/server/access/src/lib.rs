@@ -10,6 +10,7 @@
 //! | `issuers` | which issuer a JWT belongs to, and where its keys come from |
 //! | `issuer_keys`, `issuer_refresh`, `discovery` | when keys are fetched from an issuer; their controllers; the requests for them |
 //! | `logins` | the tokens of users who have signed in to a project |
+//! | `visitors`, `visitor_limits` | the methods that projects open to everyone; how much each address may call them |
 //! | `test_users` | the users of `telegraft dev`, who need no issuer |
 //! | `credential_files`, `credential_reload` | the files that are read again while the host runs, and their controller |
 //! | `expiry` | the tokens that expire soon |
@@ -33,4 +34,6 @@ pub mod jwt;
 pub mod lockout;
 pub mod logins;
 pub mod test_users;
+pub mod visitor_limits;
+pub mod visitors;
 pub mod who;

@@ -17,7 +17,10 @@ use telegraft_server_member::host::{
     confirmations::{Confirmations, ConfirmedDirectory, unconfirmed},
     state::HostState,
 };
-use telegraft_site::sign_in::{DAY_US, allows, is_within, issuer_of_ids};
+use telegraft_site::{
+    groups::{self, Candidate},
+    sign_in::{DAY_US, allows, is_within, issuer_of_ids},
+};
 
 use crate::credentials::{Authenticator, LOGIN_PROOF, now_us};
 
@@ -46,6 +49,9 @@ fn rules_of(Project { name, machines, current, .. }: Project) -> Option<(String,
     let mut rules = current?.sign_in?;
     // A restore may give a project fewer machines than its rules name.
     rules.grants.retain(|grant| is_within(grant, &machines));
+    for group in &mut rules.groups {
+        group.grants.retain(|grant| is_within(grant, &machines));
+    }
     Some((name, Arc::new(rules)))
 }
 
@@ -127,9 +133,15 @@ impl Logins {
         {
             return Err(refuse("the project no longer allows this user"));
         }
+        let provider = (!login.issuer.is_empty()).then_some(login.provider.as_str());
+        grants.extend(groups::grants_of(
+            &rules,
+            Candidate { provider, email: &login.email, claims: &login.group_claims },
+        ));
+        let project = login.project.clone();
         let actor = Actor { principal: login.principal.clone(), proof: LOGIN_PROOF.to_owned(), address: String::new() };
         let claims = login.claims.iter().filter(|claim| rules.claims.contains(&claim.name)).cloned().collect();
-        Ok(Arc::new(Identity { actor: Some(actor), grants, claims, expires_us, ..Identity::default() }))
+        Ok(Arc::new(Identity { actor: Some(actor), grants, claims, expires_us, project, ..Identity::default() }))
     }
 }
 

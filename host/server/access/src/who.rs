@@ -6,7 +6,7 @@ use prost::Message as _;
 use telegraft_config::settings::AccessSettings;
 use telegraft_directory::{ADMIN_ROLE, BUILT_IN_ROLES, Confirmation, Grant, MAIN_NAME, Permission, State};
 use telegraft_ports::truncate_text;
-use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, RevisionFence, caller::Kind};
+use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, RevisionFence, VisitorPass, caller::Kind};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::{confirmations::ConfirmedDirectory, state::HostState};
 use tonic::{
@@ -55,11 +55,16 @@ pub enum Scope<'a> {
 impl Scope<'_> {
     fn is_within(self, grant: Grant<'_>) -> bool {
         match self {
-            Self::Machine(name) => grant.covers(if name.is_empty() { MAIN_NAME } else { name }),
+            Self::Machine(name) => grant.covers(full_name(name)),
             Self::Any => true,
             Self::Cluster => grant.machines.is_none(),
         }
     }
+}
+
+/// The name of a machine, for which an empty one stands for `main`.
+pub(crate) fn full_name(machine: &str) -> &str {
+    if machine.is_empty() { MAIN_NAME } else { machine }
 }
 
 impl Who {
@@ -98,6 +103,49 @@ impl Who {
         let identity = identity.as_deref().cloned().unwrap_or_default();
         let route = Some(request_digest(principal(&identity)).into());
         Self::Client { identity: Some(Arc::new(Identity { route, ..identity })), address, confirmation }
+    }
+
+    /// This client, with a pass for one call.
+    pub(crate) fn with_visitor_pass(self, pass: VisitorPass) -> Self {
+        self.with_changed_identity(|identity| identity.visitor_pass = Some(pass))
+    }
+
+    /// This client, which from now on needs permissions on an open host too.
+    pub(crate) fn with_need_of_permission(self) -> Self {
+        self.with_changed_identity(|identity| identity.needs_permission = true)
+    }
+
+    fn with_changed_identity(self, change: impl FnOnce(&mut Identity)) -> Self {
+        let Self::Client { identity, address, confirmation } = self else { return self };
+        let mut identity = identity.as_deref().cloned().unwrap_or_default();
+        change(&mut identity);
+        Self::Client { identity: Some(Arc::new(identity)), address, confirmation }
+    }
+
+    /// What the call may reach because a project has opened it to visitors.
+    pub(crate) fn visitor_pass(&self) -> Option<&VisitorPass> {
+        let Self::Client { identity, .. } = self else { return None };
+        identity.as_ref()?.visitor_pass.as_ref()
+    }
+
+    /// Whether the caller's calls need a permission on a host with these settings.
+    fn needs_permission(&self, settings: &AccessSettings) -> bool {
+        settings.required || matches!(self, Self::Client { identity: Some(identity), .. } if identity.needs_permission)
+    }
+
+    /// Whether the caller has signed in to another project than this one.
+    pub(crate) fn is_user_of_other_project(&self, project: &str) -> bool {
+        self.proven_by(LOGIN_PROOF).is_some_and(|login| login.project != project)
+    }
+
+    /// Whether a visitor's pass gets a call as far as [`Self::authorize_methods`]. A pass gives no permission to read
+    /// or write a machine, so whatever does not check the method refuses a visitor.
+    fn passes_as_visitor(&self, permission: Permission, scope: Scope<'_>) -> bool {
+        self.visitor_pass().is_some_and(|pass| match scope {
+            Scope::Any => matches!(permission, Permission::Describe | Permission::Read | Permission::Write),
+            Scope::Machine(name) => permission == Permission::Describe && pass.machine == full_name(name),
+            Scope::Cluster => false,
+        })
     }
 
     /// The caller of a request. It is anonymous unless it was authenticated.
@@ -154,6 +202,9 @@ impl Who {
         permission: Permission,
         scope: Scope<'_>,
     ) -> bool {
+        if self.passes_as_visitor(permission, scope) {
+            return true;
+        }
         let is_call =
             matches!(permission, Permission::Describe | Permission::Read | Permission::Write | Permission::Create);
         // A login may only call the machines that its project grants, even on an open host. Only that project vouches
@@ -163,7 +214,7 @@ impl Who {
         {
             return false;
         }
-        if !settings.required {
+        if !self.needs_permission(settings) {
             return true;
         }
         let Self::Client { confirmation, .. } = self else {
@@ -200,7 +251,7 @@ impl Who {
             !BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
                 && (directory.index == 0 || directory.needs_confirmation(AccessKind::Role, role))
         };
-        settings.required
+        self.needs_permission(settings)
             && matches!(self, Self::Client { .. })
             && self.grants(settings).any(is_stored)
             && !self.grants(settings).any(|grant| grant == ADMIN_ROLE)
@@ -209,7 +260,7 @@ impl Who {
     /// Whether the caller has a permission for a machine.
     pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
         let settings = host.live_settings();
-        (!settings.access.required && self.proven_by(LOGIN_PROOF).is_none())
+        (!self.needs_permission(&settings.access) && self.proven_by(LOGIN_PROOF).is_none())
             || self.has_permission(&settings.access, &host.directory.current(), permission, Scope::Machine(machine))
     }
 
@@ -236,7 +287,29 @@ impl Who {
         permission: Permission,
         machine: &str,
     ) -> Result<Option<Caller>, Refusal> {
-        self.permit(host, permission, machine)?;
+        self.permit(host, permission, machine).map(|()| self.as_caller_of(host, machine))
+    }
+
+    /// Like [`Self::authorize_call`], and also admits a caller without the permission if all `methods` are open to
+    /// visitors.
+    pub fn authorize_methods<'m>(
+        &self,
+        host: &HostState,
+        permission: Permission,
+        machine: &str,
+        methods: impl IntoIterator<Item = &'m str>,
+    ) -> Result<Option<Caller>, Refusal> {
+        let Some(pass) = self.visitor_pass().filter(|pass| pass.machine == full_name(machine)) else {
+            return self.authorize_call(host, permission, machine);
+        };
+        if methods.into_iter().all(|method| pass.methods.iter().any(|open| open == method)) {
+            return Ok(self.as_caller_of(host, machine));
+        }
+        self.authorize_call(host, permission, machine)
+    }
+
+    /// The caller as the module of a machine sees it.
+    fn as_caller_of(&self, host: &HostState, machine: &str) -> Option<Caller> {
         let settings = host.live_settings();
         let grants = self.grants(&settings.access).map(|text| Grant::split(text));
         let machine_grants = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
@@ -245,15 +318,15 @@ impl Who {
         let route =
             if let Self::Client { identity: Some(identity), .. } = self { identity.route.clone() } else { None };
         if identity.is_none() && roles.is_empty() && route.is_none() {
-            return Ok(None);
+            return None;
         }
         roles.sort_unstable();
         roles.dedup();
-        let Some(identity) = identity else { return Ok(Some(Caller { roles, route, ..Caller::default() })) };
+        let Some(identity) = identity else { return Some(Caller { roles, route, ..Caller::default() }) };
         let kind = if proof(identity) == CERTIFICATE_PROOF { Kind::Certificate } else { Kind::Token };
         let principal = principal(identity).to_owned();
         let claims = identity.claims.clone();
-        Ok(Some(Caller { principal, kind: kind.into(), roles, claims, route }))
+        Some(Caller { principal, kind: kind.into(), roles, claims, route })
     }
 
     /// The refusal of a caller that lacks a permission.
@@ -271,6 +344,8 @@ impl Who {
             let roles: Vec<&str> = roles.map(|(name, _)| *name).collect();
             format!("the permission `{permission}`{place} (roles with it: {})", roles.join(", "))
         };
+        let is_call = matches!(permission, Permission::Describe | Permission::Read | Permission::Write);
+        let hint = if is_call { ". A project can open methods to everyone under [visitors]" } else { "" };
         match self.identity() {
             Some(identity) => {
                 let message = format!("this call needs {needed}, which {:?} does not have", principal(identity));
@@ -279,7 +354,8 @@ impl Who {
             None => Refusal::new(
                 Cause::Unauthenticated,
                 format!(
-                    "this call needs {needed}: send a token (`authorization: Bearer TOKEN`) or a client certificate"
+                    "this call needs {needed}: send a token (`authorization: Bearer TOKEN`) or a client \
+                     certificate{hint}"
                 ),
             ),
         }

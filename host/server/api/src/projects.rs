@@ -30,7 +30,10 @@ use telegraft_server_deployments::{
 use telegraft_server_files::StorageProbe;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_transport::listen::Remote;
-use telegraft_site::{check_domain, credentials, delivery, files, page, page_headers::Headers, route, sign_in};
+use telegraft_site::{
+    check_domain, credentials, delivery, files, groups, has_access_rules, page, page_headers::Headers, route, sign_in,
+    visitors,
+};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -216,9 +219,20 @@ fn check_project(host: &HostState, project: &Project) -> Result<(), String> {
     {
         return Err(format!("{key} needs all hosts to run this version: finish the upgrade first"));
     }
+    if project.current.iter().chain(&project.previous).any(has_access_rules)
+        && !host.directory.current().supports(ClusterFeature::ProjectAccess)
+    {
+        return Err(
+            "visitors and groups of users need all hosts to run this version: finish the upgrade first".to_owned()
+        );
+    }
     let Some(Deployment { domains, routes, page, values, headers, .. }) = &project.current else { return Ok(()) };
+    if let Some(rules) = project.current.as_ref().and_then(|served| served.visitors.as_ref()) {
+        visitors::check(rules, &project.machines)?;
+    }
     if let Some(rules) = project.current.as_ref().and_then(|served| served.sign_in.as_ref()) {
         sign_in::check(rules)?;
+        groups::check(rules)?;
         if host.settings.secrets.key_file.as_os_str().is_empty() {
             return Err(telegraft_server_access::logins::NO_KEY.to_owned());
         }

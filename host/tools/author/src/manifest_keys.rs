@@ -4,11 +4,12 @@
 pub const MANIFEST_FILE: &str = "telegraft.toml";
 
 /// The keys of a manifest that describe a whole application, and not one module. `telegraft deploy` reads them.
-pub const APPLICATION_KEYS: [&str; 12] = [
+pub const APPLICATION_KEYS: [&str; 13] = [
     "machines",
     "routes",
     "page",
     "sign_in",
+    "visitors",
     "files",
     "domains",
     "clients",

@@ -50,7 +50,8 @@ impl Telegraft for ClientService {
         let timeout = timeout(headers.as_ref());
         let account = account_of(&extensions)?.clone();
         drop((headers, extensions));
-        let caller = who.authorize_call(&self.machines.host, Permission::Write, &call.machine)?;
+        let caller =
+            who.authorize_methods(&self.machines.host, Permission::Write, &call.machine, [call.method.as_str()])?;
         let answer = match self.machines.resolver.resolve_for_calls(&call.machine).await {
             Ok(machine) => unary::write(machine, call, CallTerms { caller, timeout, connection_class }).await?,
             Err(refusal) => {
@@ -73,7 +74,8 @@ impl Telegraft for ClientService {
         let (headers, extensions, mut call) = request.into_parts();
         metadata::add_to_read(&headers, &mut call)?;
         let who = Who::from_extensions(&extensions);
-        let caller = who.authorize_call(&self.machines.host, Permission::Read, &call.machine)?;
+        let caller =
+            who.authorize_methods(&self.machines.host, Permission::Read, &call.machine, [call.method.as_str()])?;
         let machine = self.machines.resolver.resolve_for_calls(&call.machine).await?;
         let written = own_writes::newest_index(account_of(&extensions)?, headers.as_ref(), &machine.origin);
         own_writes::require(&mut call, written);

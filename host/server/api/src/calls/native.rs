@@ -204,7 +204,8 @@ impl NativeService {
         if must_be_read && !is_query {
             return Err(repeated_write().into());
         }
-        let caller = who.authorize_call(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
+        let permission = if is_query { Permission::Read } else { Permission::Write };
+        let caller = who.authorize_methods(host, permission, machine, [method.as_str()])?;
         if is_query && calls.is_subscription(&method) {
             let deadline = client_deadline(timeout);
             let call = StreamingCall { method, request: request.into_inner(), after: None, caller };

@@ -15,6 +15,7 @@ use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{
     credentials::Credentials,
     guard::{AuthenticatedCaller, Guard},
+    visitors::DevPageRequest,
     who::{Scope, Who},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -122,6 +123,11 @@ fn requirement_of_path(path: &str) -> Requirement {
     }
 }
 
+/// Whether a gRPC path is that of a module's method.
+pub fn is_method_of_module(path: &str) -> bool {
+    requirement_of_path(path) == Requirement::OfModule
+}
+
 /// Checks a call, and adds its caller, a [`Who`], to its extensions.
 ///
 /// For a call that may become a subscription, this returns the credentials that this host has verified, so that the
@@ -145,10 +151,13 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Authen
             requirement,
             Requirement::Call(_) | Requirement::OfModule | Requirement::Stream | Requirement::Watch
         );
-        if !guard.is_required() && credentials.is_empty() && is_application_call {
+        let is_checked = guard.is_required() || request.extensions().get::<DevPageRequest>().is_some();
+        if !is_checked && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
         let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
+        let extensions = request.extensions();
+        let who = guard.apply_dev_rules(who, extensions).await?;
         if requirement == Requirement::Stream {
             request.extensions_mut().insert(guard.stream_credentials(credentials));
         } else if matches!(requirement, Requirement::OfModule | Requirement::Watch) {

@@ -49,7 +49,8 @@ impl Events for Service {
     async fn live(&self, request: Request<LiveReads>) -> Result<Response<Self::LiveStream>, Status> {
         let (who, timeout, request) = parts(request);
         let deadline = timeout.and_then(|time| Instant::now().checked_add(time));
-        let caller = who.authorize_call(&self.host, Permission::Read, &request.machine)?;
+        let methods: Vec<&str> = request.reads.iter().map(|read| read.method.as_str()).collect();
+        let caller = who.authorize_methods(&self.host, Permission::Read, &request.machine, methods)?;
         let index = request.min_index;
         let stream = LiveStream::begin(&self.machines, &self.features.subscriptions, request, caller, timeout).await?;
         Ok(live::respond(stream, index, deadline).map(|()| tokio_stream::empty()))

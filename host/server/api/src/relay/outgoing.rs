@@ -44,7 +44,7 @@ use crate::{
     checks::{
         admission::{account_of, add_weight_metadata},
         guard::admit,
-        naming,
+        naming, visitors,
     },
     codec::{
         frames::HEAD_BYTES,
@@ -91,7 +91,21 @@ pub async fn authorize_and_route<F: Future<Output = Response>>(
         Err(refusal) => return Status::from(refusal).into_http(),
     };
     let guard = for_rescue.as_ref().unwrap_or(guard);
-    let proven = match admit(guard, &mut request).await {
+    // A call that has its caller already is this host's own, or another host has decided about its pass.
+    let is_from_client = request.extensions().get::<Who>().is_none();
+    let mut admission = admit(guard, &mut request).await;
+    let entrance = if is_from_client { visitors::entrance_of(guard, &request) } else { None };
+    if let Some(entrance) = entrance {
+        let visitor;
+        (request, visitor) = match Box::pin(visitors::admit(guard, &machines.host, entrance, request)).await {
+            Ok(admitted) => admitted,
+            Err(response) => return response,
+        };
+        if visitor.is_some() {
+            admission = Ok(visitor);
+        }
+    }
+    let proven = match admission {
         Ok(proven) => proven,
         Err(refusal) => return Status::from(refusal).into_http(),
     };

@@ -74,6 +74,14 @@ impl OriginPolicy {
         self.sites.as_ref()?.at(requested_address(request)?)
     }
 
+    /// The project from whose page a request comes, or else the one under whose domain it has come. A page may call
+    /// another host by its address.
+    pub fn site_of_page<B>(&self, request: &Request<B>) -> Option<Arc<Site>> {
+        let origin = request.headers().get(header::ORIGIN).and_then(|origin| origin.to_str().ok());
+        let of_origin = origin.and_then(|origin| self.sites.as_ref()?.at(origin.split_once("://")?.1));
+        of_origin.or_else(|| self.site_of(request))
+    }
+
     /// Whether `origin` is that of a project's page, at any port.
     fn is_site(&self, origin: &str) -> bool {
         let address = match origin.split_once("://") {

@@ -25,7 +25,7 @@ use tonic::{Status, body::Body};
 
 use super::{bridge::GrpcBridge, head::ConnectHead};
 use crate::{
-    checks::naming,
+    checks::{naming, visitors::DescriptorLookup},
     codec::metadata::CONSISTENCY,
     codec::{
         frames::{FrameReader, PLAIN, framed},
@@ -243,6 +243,8 @@ fn not_served(method: &str) -> Refusal {
 
 /// Asks for the description of a machine's active module, in the name of a request's caller.
 async fn describe(machine: &str, mut request: Parts, inside: GrpcBridge) -> Result<ModuleDescription, Refusal> {
+    let method = request.uri.path().trim_start_matches('/').to_owned();
+    request.extensions.insert(DescriptorLookup(method));
     request.uri = http::Uri::from_static(DESCRIBE);
     let message_frame = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
     let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(message_frame))).await.into_parts();

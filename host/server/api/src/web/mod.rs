@@ -9,7 +9,7 @@
 //! | `sites`, `pages`, `routes` | the pages and the routes of projects, under their domains |
 //! | `sign_in` | the rate of a project's sign-ins |
 //! | `files` | who may upload a file |
-//! | `rates` | each caller's share of a route's rate, and its address behind proxies |
+//! | `rates` | each caller's share of a route's rate |
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
@@ -44,6 +44,7 @@ use std::{
 use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body_util::BodyExt as _;
+use telegraft_server_access::visitors::DevPageRequest;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
 use telegraft_server_member::host::{confirmations::ConfirmedDirectory, live_settings::LiveSettings};
 use tokio::time::Instant;
@@ -129,7 +130,8 @@ impl Web {
     /// Like [`Self::answer_call`], but first confirms the directory if the request needs that. The requests of a
     /// WebSocket begin here, so they cannot reach a project's routes, and thereby bypass a proxy's rules for those
     /// paths.
-    fn answer_method(&self, request: Request<Body>) -> AnswerFuture {
+    fn answer_method(&self, mut request: Request<Body>) -> AnswerFuture {
+        self.mark_if_from_dev_page(&mut request);
         if self.state.browsers.needs_confirmed_directory(&request) {
             let web = self.clone();
             return Box::pin(async move {
@@ -142,7 +144,17 @@ impl Web {
         self.answer_call(request, None)
     }
 
-    fn serve_site(&self, site: Arc<Site>, target: SiteTarget, request: Request<Body>) -> AnswerFuture {
+    /// Marks a request that `telegraft dev` checks as a production cluster would. Commands and the console stay
+    /// unchecked there, because they stand for an operator with a token.
+    fn mark_if_from_dev_page(&self, request: &mut Request<Body>) {
+        let is_dev = self.state.routes.as_ref().is_some_and(|routes| routes.guard.has_test_users());
+        if is_dev && self.state.browsers.site_of_page(request).is_some_and(|site| site.has_visitor_rules()) {
+            request.extensions_mut().insert(DevPageRequest);
+        }
+    }
+
+    fn serve_site(&self, site: Arc<Site>, target: SiteTarget, mut request: Request<Body>) -> AnswerFuture {
+        self.mark_if_from_dev_page(&mut request);
         let answer = self.clone().answer_for_site(site, target, request);
         answer.map(|answer| Ok(answer.unwrap_or_else(Failure::into_response))).boxed()
     }

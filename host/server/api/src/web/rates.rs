@@ -1,19 +1,13 @@
-//! Shares a route's rate among its callers, and finds their addresses behind proxies.
+//! Shares a route's rate among its callers.
 //!
 //! The limiter is a virtual schedule (GCRA): each admitted request moves a time forward by `1 / rate` seconds. Any
 //! caller may move that time up to one second ahead of the present. A caller that has had less than its share may move
 //! it a further second ahead, which makes the others wait. So a lone caller gets the whole rate, and over time all
 //! callers together get no more.
 
-use std::{
-    collections::HashMap,
-    mem::take,
-    net::{IpAddr, SocketAddr},
-    time::Duration,
-};
+use std::{collections::HashMap, mem::take, net::IpAddr, time::Duration};
 
-use http::HeaderMap;
-use telegraft_ports::network::Network;
+use telegraft_server_access::visitor_limits::network_of;
 use tokio::time::Instant;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -23,13 +17,9 @@ const SECOND: Duration = Duration::from_secs(1);
 pub struct Sender(String, Option<IpAddr>);
 
 impl Sender {
-    /// An IPv6 address counts by its first 64 bits, because one customer has a whole network of that size.
+    /// An address counts by its [network](network_of).
     pub fn new(name: &str, address: Option<IpAddr>) -> Self {
-        let network = |address| match address {
-            IpAddr::V6(address) => IpAddr::V6((address.to_bits() & (u128::MAX << 64)).into()),
-            IpAddr::V4(_) => address,
-        };
-        Self(name.to_owned(), address.map(network))
+        Self(name.to_owned(), address.map(network_of))
     }
 }
 
@@ -73,24 +63,6 @@ impl RateLimiter {
     }
 }
 
-/// The client of a request that has come from `peer`. Each proxy appends its own peer to `x-forwarded-for`, so the list
-/// counts from its end, and only as far as trusted `proxies` have written it.
-pub fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &[Network]) -> IpAddr {
-    let lines = headers.get_all("x-forwarded-for").into_iter().rev();
-    let parse = |entry: &[u8]| -> Option<IpAddr> {
-        let entry = str::from_utf8(entry).ok()?.trim();
-        entry.parse().ok().or_else(|| entry.parse::<SocketAddr>().ok().map(|address| address.ip()))
-    };
-    let mut client = peer;
-    for earlier in lines.flat_map(|line| line.as_bytes().rsplit(|byte| *byte == b',')).map_while(parse) {
-        if !proxies.iter().any(|proxy| proxy.contains(client)) {
-            break;
-        }
-        client = earlier.to_canonical();
-    }
-    client
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -119,22 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn only_trusted_proxies_name_a_client() {
-        let proxies: [Network; 1] = ["10.0.0.0/8".parse().unwrap()];
-        for (peer, lines, client) in [
-            ("192.0.2.1", "192.0.2.9", "192.0.2.1"),
-            ("10.0.0.1", "192.0.2.9, 192.0.2.1, 10.0.0.2", "192.0.2.1"),
-            ("10.0.0.1", "192.0.2.9\n192.0.2.1:5000", "192.0.2.1"),
-            ("10.0.0.1", "é, ::ffff:192.0.2.1", "192.0.2.1"),
-            ("10.0.0.1", "[2001:db8::1]:5000", "2001:db8::1"),
-            ("10.0.0.1", "192.0.2.9, unknown", "10.0.0.1"),
-        ] {
-            let mut headers = HeaderMap::new();
-            for line in lines.lines() {
-                headers.append("x-forwarded-for", http::HeaderValue::from_bytes(line.as_bytes()).unwrap());
-            }
-            assert_eq!(client_address(peer.parse().unwrap(), &headers, &proxies).to_string(), client, "{lines}");
-        }
+    fn the_addresses_of_one_ipv6_network_are_one_sender() {
         let [one, near, far] =
             ["2001:db8::1", "2001:db8::2", "2001:db8:0:1::1"].map(|one| Sender::new("", one.parse().ok()));
         assert!(one == near && one != far);

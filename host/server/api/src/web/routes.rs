@@ -13,7 +13,6 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError};
 use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_directory::{ClusterFeature, Permission};
-use telegraft_ports::network::Network;
 use telegraft_proto::{
     MACHINE_METADATA,
     internal::RuleKind,
@@ -47,10 +46,11 @@ use tonic_types::StatusExt as _;
 use super::{
     bridge::GrpcBridge,
     failure::Failure,
-    rates::{RateLimiter, Sender, client_address},
+    rates::{RateLimiter, Sender},
 };
 use crate::{
     Features, Services,
+    checks::client_address,
     codec::metadata::{CLIENT_ID, CONSISTENCY, REQUEST_ID},
     codec::{
         frames::{FrameReader, PLAIN, framed},
@@ -158,11 +158,6 @@ impl RouteServer {
         Self { machines, guard, features, client_id: rand::random(), last_request_id: AtomicU64::new(0) }
     }
 
-    /// The networks of `web.trusted_proxies`.
-    pub fn proxies(&self) -> Vec<Network> {
-        self.machines.host.live_settings().web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect()
-    }
-
     /// Counts a refused request, and logs some. The log has the route's pattern, since a path may hold a secret.
     pub fn record_refusal(&self, bound: Bound, project: &str, route: Option<&Route>, why: &str) {
         let route =
@@ -263,8 +258,7 @@ impl RouteServer {
         if !route.definition.public && !is_allowed_from_any_origin(matched, &who) {
             check_page(&head, &matched.directory).map_err(|failure| RouteRefusal(Bound::RouteOrigin, failure))?;
         }
-        let address =
-            remote.as_ref().map(|remote| client_address(remote.address().ip(), &head.headers, &self.proxies()));
+        let address = client_address::of_request(&self.machines.host, &head.headers, &head.extensions);
         let address_header = address.and_then(|address| HeaderValue::try_from(address.to_string()).ok());
         head.headers.insert(CLIENT_ADDRESS, address_header.unwrap_or(HeaderValue::from_static("")));
         // A route with signatures counts a request only after verifying it, so that those who cannot sign do not use up
@@ -401,6 +395,7 @@ impl RouteServer {
             None => self.guard.authenticate(&credentials, address).await?,
             identity => Who::Client { identity, address, confirmation: Some(matched.directory.confirmation) },
         };
+        let who = self.guard.apply_dev_rules(who, &head.extensions).await?;
         self.guard.check(&who, Permission::Describe, Scope::Machine(machine)).map(|()| who)
     }
 

@@ -4,16 +4,16 @@
 use http::{Response, StatusCode, request::Parts};
 use telegraft_server_base::admission::bounds::Bound;
 use telegraft_server_signin::{Endpoint, SignInRequest, browser::refusal_page};
-use telegraft_server_transport::listen::Remote;
 use tokio::time::Instant;
 use tonic::{Status, body::Body};
 
 use super::{
     failure::Failure,
-    rates::{Sender, client_address},
+    rates::Sender,
     routes::{RouteServer, with_body},
     sites::Site,
 };
+use crate::checks::client_address;
 
 /// Maximum number of requests per second that begin or finish a sign-in, for each project on each host.
 const RATE: u32 = 100;
@@ -34,8 +34,7 @@ pub async fn answer(
         head,
     };
     if visit.may_ask_provider(endpoint) {
-        let remote = head.extensions.get::<Remote>();
-        let address = remote.map(|remote| client_address(remote.address().ip(), &head.headers, &routes.proxies()));
+        let address = client_address::of_request(&routes.machines.host, &head.headers, &head.extensions);
         if !site.sign_in_limiter.lock().admit(RATE, Sender::new("", address), Instant::now()) {
             let why = "too many users are signing in: try again";
             routes.record_refusal(Bound::RouteRate, &site.name, None, why);

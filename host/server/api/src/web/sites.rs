@@ -130,6 +130,11 @@ impl Site {
         }))
     }
 
+    /// Whether the project says what visitors may call, even if that is nothing.
+    pub fn has_visitor_rules(&self) -> bool {
+        self.deployment.visitors.is_some()
+    }
+
     /// What a request asks for. `None` if it is a call of a method, or opens the WebSocket.
     pub fn target_of<B>(&self, request: &Request<B>) -> Option<SiteTarget> {
         let path = request.uri().path();

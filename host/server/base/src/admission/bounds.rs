@@ -80,10 +80,12 @@ pub enum Bound {
     RouteUnknown,
     /// The cluster cannot run a route's request, or the module traps or reaches a limit.
     RouteFailed,
+    /// A visitor's address exceeds its project's `calls_per_minute`.
+    VisitorRate,
 }
 
 /// All bounds, with their names in metrics.
-const NAMES: [(Bound, &str); 25] = [
+const NAMES: [(Bound, &str); 26] = [
     (Bound::Memory, "memory"),
     (Bound::ConnectionMemory, "connection_memory"),
     (Bound::QueueTime, "queue_time"),
@@ -109,6 +111,7 @@ const NAMES: [(Bound, &str); 25] = [
     (Bound::RouteId, "route_id"),
     (Bound::RouteUnknown, "route_unknown"),
     (Bound::RouteFailed, "route_failed"),
+    (Bound::VisitorRate, "visitor_rate"),
 ];
 
 /// The refusals of one bound.

@@ -276,6 +276,15 @@ fn leave_out_newer(rules: &mut Vec<Rule>, level: u32) -> Vec<RestoredRecord> {
         let features = "the newer keys of [sign_in] and [files]";
         refused.extend(leave_out_projects(rules, is_newer, features, ClusterFeature::ProjectCredentials));
     }
+    if !ClusterFeature::ProjectAccess.is_enabled_at(level) {
+        let features = "visitors and groups of users";
+        refused.extend(leave_out_projects(
+            rules,
+            telegraft_site::has_access_rules,
+            features,
+            ClusterFeature::ProjectAccess,
+        ));
+    }
     refused
 }
 

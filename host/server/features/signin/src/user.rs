@@ -4,9 +4,12 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Map, Value};
-use telegraft_proto::internal::Claim;
+use telegraft_proto::{internal::Claim, v1::SignInRules};
 use telegraft_server_access::jwt::claim;
-use telegraft_site::sign_in::{GITHUB, user_id};
+use telegraft_site::{
+    groups,
+    sign_in::{GITHUB, address_of_test_user, user_id},
+};
 
 use crate::provider::GOOGLE;
 
@@ -73,7 +76,7 @@ impl User {
 
     /// A test user of `telegraft dev`.
     pub(crate) fn for_test(name: &str) -> Self {
-        let email = if name.contains('@') { name.to_owned() } else { format!("{name}@example.test") };
+        let email = address_of_test_user(name);
         let user = Self::new("", name, &serde_json::json!({ "name": name }), Some(email.as_str()));
         Self { id: name.to_owned(), ..user }
     }
@@ -99,6 +102,11 @@ impl User {
     /// The verified address, in lowercase; empty if there is none.
     pub fn email(&self) -> &str {
         self.claims.get("email").and_then(Value::as_str).unwrap_or_default()
+    }
+
+    /// Those claims of the project's groups that the user has. A list of groups may be far too long for a cookie.
+    pub(crate) fn group_claims(&self, rules: &SignInRules) -> Vec<String> {
+        groups::matching_claims(rules, |name| claim(&self.claims, name))
     }
 
     /// The claims with these names, sorted. If they do not fit into a cookie, the largest ones are left out, except the

@@ -22,6 +22,7 @@ use telegraft_server_outside::{client::Url, destinations::Pattern};
 use telegraft_site::{
     RESERVED_PATH,
     credentials::Credential,
+    groups,
     sign_in::{DAY_US, DAYS_MAX, allows, issuer_of_ids},
 };
 
@@ -219,11 +220,13 @@ impl SignInRequest<'_> {
         let code = parameter(self.head, "code").ok_or_else(|| denied(format!("{name} has sent no code")))?;
         let exchange =
             CodeExchange { provider, endpoints: &endpoints, flow, secret: self.secret(provider, &secrets)?, code };
+        let mut wanted_claims = rules.claims.clone();
+        wanted_claims.extend(groups::claim_names(&rules).map(str::to_owned));
         // A failure counts as a denial, not as a 503: the code may be used up, so a retry cannot help, and a proxy
         // would take hosts that answer 503 out of service.
         let user = self
             .feature
-            .exchange_code(exchange, &rules.claims)
+            .exchange_code(exchange, &wanted_claims)
             .await
             .map_err(|error| denied(self.record_failure(provider, &error).message))?;
         if !allows(provider, user.email()) {
@@ -273,6 +276,7 @@ impl SignInRequest<'_> {
             id: Some(id),
             email: user.email().to_owned(),
             claims: user.chosen_claims(&rules.claims),
+            group_claims: user.group_claims(rules),
             began_us,
             expires_us: began_us.saturating_add(u64::from(rules.days.min(DAYS_MAX)) * DAY_US),
             ..Login::default()

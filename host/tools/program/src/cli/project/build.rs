@@ -19,7 +19,7 @@ use telegraft_proto::v1::WantedModule;
 use telegraft_reconciler::DeploymentFiles;
 
 use super::{
-    file::{check, desired_state, file_error_failure, route_method, upload_method},
+    file::{check, desired_state, file_error_failure, route_method, upload_method, visitor_method},
     page::PageBuilder,
 };
 use crate::cli::module::{
@@ -32,7 +32,7 @@ use crate::cli::module::{
 struct BuiltModule {
     wanted: WantedModule,
     bytes: Bytes,
-    /// Empty unless routes, uploads or clients need them.
+    /// Empty unless routes, uploads, visitors or clients need them.
     descriptors: Bytes,
     /// Whether each file in its folder is one of its sources.
     takes_all_files: bool,
@@ -73,6 +73,9 @@ impl Builder {
         let upload_methods = file
             .upload_methods(|machines, method| upload_method(descriptors(machines), method))
             .map_err(file_error_failure)?;
+        let visitors = file
+            .visitor_rules(|machines, method| visitor_method(descriptors(machines), method))
+            .map_err(file_error_failure)?;
         if file.folder.join("package.json").exists() && (file.page.is_some() || file.clients.typescript.is_some()) {
             with_progress("installing", output, |say| javascript::prepare(&file.folder, say))?;
         }
@@ -87,8 +90,13 @@ impl Builder {
         }
         let bytes = modules.values().map(|module| (module.wanted.digest.clone(), module.bytes.clone())).collect();
         let modules = modules.into_iter().map(|(machines, module)| (machines, module.wanted)).collect();
-        let built =
-            BuildOutput { modules, routes, upload_methods, page: page.as_deref().map(digest_of).unwrap_or_default() };
+        let built = BuildOutput {
+            modules,
+            routes,
+            upload_methods,
+            visitors,
+            page: page.as_deref().map(digest_of).unwrap_or_default(),
+        };
         Ok((desired_state(file, built, for_dev)?, DeploymentFiles { modules: bytes, page: page.unwrap_or_default() }))
     }
 
@@ -127,7 +135,9 @@ impl Builder {
             }
         }
         // Reading the descriptors from the component means compiling it, so that is done only if they are needed.
-        let needs_descriptors = !file.routes.is_empty() || file.files.is_some() || clients(file).next().is_some();
+        let opens_methods = file.visitors.as_ref().is_some_and(|table| !table.get_ref().methods.is_empty());
+        let needs_descriptors =
+            !file.routes.is_empty() || opens_methods || file.files.is_some() || clients(file).next().is_some();
         if descriptors.is_empty() && needs_descriptors {
             descriptors = descriptors_of_file(&component, output)?;
         }

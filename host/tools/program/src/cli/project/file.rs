@@ -116,6 +116,18 @@ pub fn upload_method(descriptors: &[u8], name: &str) -> Result<String, String> {
     Err(format!("the request of {name} must have the fields `name` and `type`, which are texts, and the number `size`"))
 }
 
+/// Like [`route_method`], for a method that visitors may call.
+pub fn visitor_method(descriptors: &[u8], name: &str) -> Result<String, String> {
+    let (full, method) = find_method(descriptors, name)?;
+    if method.is_client_streaming() || method.is_server_streaming() {
+        return Err(format!("{name} streams, which visitors cannot use: open a read, which can be live"));
+    }
+    if method.input().full_name() == REQUEST {
+        return Err(format!("{name} answers a route: open that route with `public = true`"));
+    }
+    Ok(full)
+}
+
 /// Finds the one method in a module's `descriptors` whose full name, `package.Service/Method`, is `name` or ends with
 /// it after a dot or slash. Returns the full name too. The error is a message for the user.
 fn find_method(descriptors: &[u8], name: &str) -> Result<(String, MethodDescriptor), String> {

@@ -3,6 +3,7 @@
 //!
 //! | module | content |
 //! |---|---|
+//! | `access_warnings` | whom the cluster admits, if that may surprise the author |
 //! | `file` | reading `telegraft.toml` |
 //! | `build`, `page`, `esbuild` | building the modules, the clients and the page |
 //! | `submit` | the uploads, and the call that begins a deployment |
@@ -11,6 +12,7 @@
 //! | `display`, `status` | printing plans and revisions |
 //! | `advice` | naming the project's cluster in the commands that messages advise |
 
+mod access_warnings;
 pub mod advice;
 pub mod build;
 mod cancel;
@@ -40,7 +42,7 @@ use telegraft_project::{
     file::{BuildOutput, ProjectFile},
     list_names,
 };
-use telegraft_proto::v1::{DeployProject, GetIdentity};
+use telegraft_proto::v1::DeployProject;
 use telegraft_reconciler::DeploymentFiles;
 
 use self::{
@@ -237,9 +239,7 @@ pub async fn deploy(
             request.changes_environment = confirm_environment(&target, &request).await?;
         }
         let (wanted, built) = Builder::default().build(&file, false, output)?;
-        if wanted.manifest.deployment.as_ref().is_some_and(|deployment| deployment.sign_in.is_some()) {
-            warn_if_open(&target).await;
-        }
+        access_warnings::print(&target, &file).await;
         request.manifest = Some(wanted.manifest);
         request.values = wanted.values;
         files = built;
@@ -284,18 +284,6 @@ fn note_environments(file: &ProjectFile) {
     let names = file.environments().join(", ");
     if !names.is_empty() {
         stderr_line(format_args!("note: without --env, no environment of telegraft.toml applies. It has: {names}"));
-    }
-}
-
-/// Warns if the host admits callers who have not signed in. If the host does not answer, the submission reports that
-/// later.
-async fn warn_if_open(target: &Target) {
-    let Ok(connection) = target.connect().await else { return };
-    if connection.access().who_am_i(connection.request(GetIdentity {})).await.is_ok_and(|me| me.get_ref().open) {
-        stderr_line(format_args!(
-            "warning: this host is open (access.required is not set), so `allow` and `grants` of [sign_in] keep no anonymous \
-             caller out: see docs/operating/access.md"
-        ));
     }
 }
 
