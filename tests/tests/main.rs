@@ -30,6 +30,8 @@ mod hostile;
 mod hosts;
 mod linearizable;
 mod machines;
+mod managed;
+mod managed_trials;
 mod manual;
 mod many;
 mod migration;
