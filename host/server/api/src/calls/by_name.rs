@@ -53,7 +53,14 @@ impl Telegraft for ClientService {
         let caller =
             who.authorize_methods(&self.machines.host, Permission::Write, &call.machine, [call.method.as_str()])?;
         let answer = match self.machines.resolver.resolve_for_calls(&call.machine).await {
-            Ok(machine) => unary::write(machine, call, CallTerms { caller, timeout, connection_class }).await?,
+            Ok(machine) => {
+                // A read that is open to visitors must not let them add entries to the log.
+                let is_read = machine.reader.active().is_some_and(|active| active.is_query(&call.method) == Some(true));
+                if is_read {
+                    who.permit(&self.machines.host, Permission::Write, &call.machine)?;
+                }
+                unary::write(machine, call, CallTerms { caller, timeout, connection_class }).await?
+            }
             Err(refusal) => {
                 let write = UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class };
                 Box::pin(first_write::write(&self.machines, write)).await?
