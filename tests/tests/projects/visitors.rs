@@ -33,6 +33,7 @@ machines.front = { module = "board.wasm", replicas = 1 }
 machines.office.module = "board.wasm"
 machines."team/*" = { module = "board.wasm", quota = 5 }
 roles.staff = ["read", "write"]
+roles.poster = ["write"]
 routes."GET /front" = { machine = "front", method = "Show" }
 routes."GET /office" = { machine = "office", method = "Show" }
 routes."GET /feed/{token}" = { machine = "office", method = "Feed", public = true }
@@ -243,6 +244,7 @@ async fn each_caller_reaches_exactly_its_methods_on_each_transport() -> Result<(
     let customer = [Reach { methods: &["Look", "Audit", "Post"], roles: "read" }, NOTHING];
     let staff = [Reach { methods: &METHODS, roles: "read,staff" }, Reach { methods: &METHODS, roles: "staff" }];
     let reader = [AS_VISITOR, Reach { methods: &READS, roles: "read" }];
+    let poster = [Reach { methods: &["Look", "Post", "Clear"], roles: "poster" }, NOTHING];
     // This list is too long for a cookie.
     let teams: Vec<String> = (0..300).map(|number| format!("team-{number}")).chain(["desk".to_owned()]).collect();
     let unverified = json!({"sub": "eve", "email": "eve@studio.test", "email_verified": false});
@@ -250,6 +252,7 @@ async fn each_caller_reaches_exactly_its_methods_on_each_transport() -> Result<(
         ("a visitor", String::new(), [AS_VISITOR, NOTHING]),
         ("an invalid token", "tgl_expired".to_owned(), [NOTHING, NOTHING]),
         ("a token for the office", studio.desk.0.token("clerk --role read@office").await?, reader),
+        ("a token that only writes", studio.desk.0.token("kiosk --role poster@front").await?, poster),
         ("a customer", studio.token(user("ada@home.test")).await?, customer),
         ("an unverified address", studio.token(unverified).await?, customer),
         ("staff by address", studio.token(user("GRACE@home.test")).await?, staff),

@@ -61,8 +61,8 @@ pub struct VisitorCall<'a> {
     pub machine: &'a str,
     /// Its method; `None` if that is in its message.
     pub method: Option<&'a str>,
-    /// The permission with which it would need no pass.
-    pub permission: Permission,
+    /// The permissions with all of which it would need no pass.
+    pub permissions: &'static [Permission],
     /// The client's address, behind any trusted proxies.
     pub address: Option<IpAddr>,
     /// Whether the host makes the call to prepare the client's own.
@@ -238,12 +238,13 @@ impl Guard {
     ///
     /// Fails if an anonymous caller's address has reached its limit, or if no majority confirms the rules.
     pub async fn admit_visitor(&self, call: VisitorCall<'_>) -> Result<Option<AuthenticatedCaller>, Refusal> {
-        let VisitorCall { credentials, who, machine, method, permission, address, is_lookup } = call;
+        let VisitorCall { credentials, who, machine, method, permissions, address, is_lookup } = call;
         let machine = full_name(machine);
         let copy = self.directory.borrow().clone();
-        if who.has_permission(&self.settings().access, &copy, permission, Scope::Machine(machine))
-            || self.visitor_rules.open_machine(&copy, machine).is_none()
-        {
+        let scope = Scope::Machine(machine);
+        let is_permitted =
+            permissions.iter().all(|permission| who.has_permission(&self.settings().access, &copy, *permission, scope));
+        if is_permitted || self.visitor_rules.open_machine(&copy, machine).is_none() {
             return Ok(None);
         }
         let directory = self.confirmations.recent().await?;

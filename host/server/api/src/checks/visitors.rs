@@ -24,8 +24,8 @@ pub struct DescriptorLookup(pub String);
 
 /// A way to call a module that visitors may use.
 pub struct Entrance {
-    /// The permission with which a caller needs no pass.
-    permission: Permission,
+    /// The permissions with all of which a caller needs no pass.
+    permissions: &'static [Permission],
     /// The module's method; `None` if it is in the request's message.
     method: Option<String>,
 }
@@ -36,18 +36,25 @@ pub fn entrance_of(guard: &Guard, request: &Request) -> Option<Entrance> {
         return None;
     }
     let path = request.uri().path();
-    let (permission, method) = match path {
-        "/telegraft.v1.Telegraft/ClientRequest" => (Permission::Write, None),
-        "/telegraft.v1.Telegraft/ClientQuery" | "/telegraft.v1.Events/Live" => (Permission::Read, None),
-        // The client libraries locate a machine before they write.
-        "/telegraft.v1.Telegraft/Locate" => (Permission::Describe, None),
-        "/telegraft.v1.Modules/Describe" => {
-            (Permission::Describe, Some(request.extensions().get::<DescriptorLookup>()?.0.clone()))
+    let entrance = match path {
+        "/telegraft.v1.Telegraft/ClientRequest" => Entrance { permissions: &[Permission::Write], method: None },
+        "/telegraft.v1.Telegraft/ClientQuery" | "/telegraft.v1.Events/Live" => {
+            Entrance { permissions: &[Permission::Read], method: None }
         }
-        _ if is_method_of_module(path) => (Permission::Write, Some(path.trim_start_matches('/').to_owned())),
+        // The client libraries locate a machine before they write.
+        "/telegraft.v1.Telegraft/Locate" => Entrance { permissions: &[Permission::Describe], method: None },
+        "/telegraft.v1.Modules/Describe" => {
+            let DescriptorLookup(method) = request.extensions().get::<DescriptorLookup>()?;
+            Entrance { permissions: &[Permission::Describe], method: Some(method.clone()) }
+        }
+        // Only the module knows whether this is a read, and a custom role may write without reading.
+        _ if is_method_of_module(path) => Entrance {
+            permissions: &[Permission::Read, Permission::Write],
+            method: Some(path.trim_start_matches('/').to_owned()),
+        },
         _ => return None,
     };
-    Some(Entrance { permission, method })
+    Some(entrance)
 }
 
 /// Gives a request a pass if its caller needs one, and its machine has open methods. Then also returns that caller.
@@ -69,7 +76,7 @@ pub async fn admit(
         who: Who::from_extensions(request.extensions()),
         machine: &machine,
         method: entrance.method.as_deref(),
-        permission: entrance.permission,
+        permissions: entrance.permissions,
         address: client_address::of_request(host, request.headers(), request.extensions()),
         is_lookup: request.extensions().get::<DescriptorLookup>().is_some(),
     };
