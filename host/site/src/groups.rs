@@ -41,9 +41,10 @@ pub fn all_grants(rules: &SignInRules) -> impl Iterator<Item = &String> {
     rules.grants.iter().chain(rules.groups.iter().flat_map(|group| &group.grants))
 }
 
-/// The names of the claims that groups ask for.
+/// The names of the claims that groups ask for. A group with addresses asks for `email`.
 pub fn claim_names(rules: &SignInRules) -> impl Iterator<Item = &str> {
-    all_claims(rules).filter_map(|claim| Some(claim.split_once('=')?.0))
+    let has_addresses = rules.groups.iter().any(|group| !group.addresses.is_empty());
+    all_claims(rules).filter_map(|claim| Some(claim.split_once('=')?.0)).chain(has_addresses.then_some("email"))
 }
 
 /// Those `claims` of the groups that a user has. `value_of` finds a claim among the provider's statements.
@@ -143,6 +144,16 @@ mod tests {
         ] {
             let rules = SignInRules { groups: vec![staff(&[], &[claim])], ..SignInRules::default() };
             assert_eq!(matching_claims(&rules, |_| Some(&value)) == [claim], matches, "{claim} {value}");
+        }
+    }
+
+    #[test]
+    fn a_group_with_addresses_asks_the_provider_for_the_address() {
+        for (group, names) in
+            [(staff(&[], &["team=desk"]), "team"), (staff(&["*@a.test"], &["team=desk"]), "team email")]
+        {
+            let rules = SignInRules { groups: vec![group], ..SignInRules::default() };
+            assert_eq!(claim_names(&rules).collect::<Vec<_>>().join(" "), names);
         }
     }
 
