@@ -129,7 +129,24 @@ pub fn check(SignInRules { providers, grants, claims, days, .. }: &SignInRules) 
     if !providers.is_sorted_by(|one, next| one.name < next.name) {
         return Err("the providers of sign-in must have different names, and be sorted by them".to_owned());
     }
-    providers.iter().try_for_each(check_provider)
+    providers.iter().try_for_each(check_provider)?;
+    check_former_issuers(providers)
+}
+
+/// Refuses a `former_issuer` that was copied to another provider, whose users would get the ids of strangers.
+fn check_former_issuers(providers: &[SignInProvider]) -> Result<(), String> {
+    for moved in providers.iter().filter(|provider| !provider.former_issuer.is_empty()) {
+        let is_copy =
+            |other: &&SignInProvider| other.former_issuer == moved.former_issuer && other.issuer != moved.issuer;
+        if let Some(other) = providers.iter().find(is_copy) {
+            return Err(format!(
+                "the providers {} and {} have the same `former_issuer`, so different users could get the same id: \
+                 keep it only with the one that has moved",
+                moved.name, other.name
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Checks one provider.
@@ -233,6 +250,26 @@ mod tests {
         for other in ["", "*", "*@a.test", "ada", "ada@", "a@b@c", "Ada@a.test", "a b@a.test", "sign-in/00"] {
             assert!(!is_address(other), "{other}");
         }
+    }
+
+    #[test]
+    fn two_issuers_cannot_have_moved_from_the_same_one() {
+        let moved = |name: &str, issuer: &str| SignInProvider {
+            name: name.into(),
+            issuer: issuer.into(),
+            former_issuer: "https://old.test".into(),
+            client_id: name.into(),
+            allow: vec!["*".into()],
+            ..SignInProvider::default()
+        };
+        let with_guests_of = |issuer: &str| SignInRules {
+            providers: vec![moved("guests", issuer), moved("work", "https://a.test")],
+            grants: vec!["read@a".into()],
+            days: 1,
+            ..SignInRules::default()
+        };
+        assert_eq!(check(&with_guests_of("https://a.test")), Ok(()));
+        assert!(check(&with_guests_of("https://b.test")).unwrap_err().contains("the same `former_issuer`"));
     }
 
     #[test]
