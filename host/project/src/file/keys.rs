@@ -26,6 +26,7 @@ pub struct Keys {
     pub routes: Table<Route>,
     pub page: Option<Spanned<Page>>,
     pub sign_in: Option<SignIn>,
+    pub visitors: Option<Spanned<Visitors>>,
     pub files: Option<Spanned<Files>>,
     pub clients: Clients,
     /// The permissions of custom roles.
@@ -128,17 +129,41 @@ pub struct SignIn {
     pub days: Option<u32>,
     #[serde(default)]
     pub providers: Table<Provider>,
+    #[serde(default)]
+    pub groups: Table<Group>,
+}
+
+/// Users who have further grants.
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Group {
+    pub grants: Vec<String>,
+    pub addresses: Vec<String>,
+    /// A value or a list of values, by the claim's name.
+    pub claims: BTreeMap<String, Value>,
+    pub provider: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(deny_unknown_fields, default)]
+pub struct Visitors {
+    /// By the name or the prefix of their machines.
+    pub methods: Table<Vec<String>>,
+    pub calls_per_minute: Option<std::num::NonZeroU32>,
 }
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
 pub struct Provider {
     pub issuer: String,
+    pub former_issuer: String,
     pub client_id: String,
     /// The variable with the client's secret.
     pub secret_variable: Option<String>,
     pub allow: Vec<String>,
     pub scopes: Vec<String>,
+    pub base_scopes: Option<Vec<String>>,
+    pub parameters: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -154,6 +179,9 @@ pub struct Files {
     pub bucket: String,
     pub endpoint: Option<String>,
     pub region: Option<String>,
+    /// The variable with the bucket's key.
+    pub secret_variable: Option<String>,
+    /// The older way: the name of a secret of the machines.
     pub secret: String,
     pub former_clusters: Vec<String>,
 }

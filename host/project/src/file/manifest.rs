@@ -1,12 +1,12 @@
 //! Converts a project's file to what a deployment submits. The manifest never contains a *hidden value*, which is the
-//! value of a secret, or the whole URL or the secret of a webhook: those travel separately. `telegraft dev` uses no
-//! secret and no webhook of production, unless `[environments.dev]` names it.
+//! value of a secret, the bucket's key, or the whole URL or the secret of a webhook: those travel separately.
+//! `telegraft dev` uses no secret and no webhook of production, unless `[environments.dev]` names it.
 
 use std::collections::BTreeMap;
 
 use telegraft_proto::v1::{
-    DeployedModule, Deployment, HiddenValue, Manifest, Route, SignInRules, WantedMachines, WantedModule, WantedRole,
-    WantedSecret, WantedWebhook, hidden_value::Kind,
+    DeployedModule, Deployment, HiddenValue, Manifest, Route, SignInRules, VisitorRules, WantedMachines, WantedModule,
+    WantedRole, WantedSecret, WantedWebhook, hidden_value::Kind,
 };
 use telegraft_site::sign_in::secret_name;
 
@@ -24,6 +24,8 @@ pub struct BuildOutput {
     pub routes: Vec<Route>,
     /// From [`ProjectFile::upload_methods`].
     pub upload_methods: BTreeMap<String, String>,
+    /// From [`ProjectFile::visitor_rules`].
+    pub visitors: Option<VisitorRules>,
     /// The page's digest; empty if there is none.
     pub page: String,
 }
@@ -77,6 +79,9 @@ impl ProjectFile {
         let roles =
             self.roles.iter().map(|(name, all)| WantedRole { name: name.get_ref().clone(), permissions: all.clone() });
         let files = self.file_storage(&built.upload_methods, for_dev)?;
+        if let Some(storage) = &files {
+            collector.bucket_key(&storage.secret_variable);
+        }
         let deployment = Deployment { sign_in: collector.sign_in(&mut machines)?, files, ..self.deployment(built)? };
         let manifest = Manifest { machines, roles: roles.collect(), deployment: Some(deployment) };
         Ok(DeploymentInput { manifest, values: collector.values, left_out: collector.left_out })
@@ -87,6 +92,7 @@ impl ProjectFile {
     fn deployment(&self, built: BuildOutput) -> Result<Deployment, FileError> {
         let modules = built.modules.into_iter().map(|(machines, one)| DeployedModule { machines, digest: one.digest });
         let mut deployment = Deployment { routes: built.routes, modules: modules.collect(), ..Deployment::default() };
+        deployment.visitors = built.visitors;
         if let Some(page) = &self.page {
             let Page { fallback, values, .. } = page.get_ref();
             deployment.page = built.page;
@@ -186,6 +192,18 @@ impl HiddenValueCollector<'_> {
             }
         }
         Ok(Some(rules))
+    }
+
+    /// Adds the bucket's key to the hidden values, if `[files]` names a `variable` for it.
+    fn bucket_key(&mut self, variable: &str) {
+        if variable.is_empty() {
+            return;
+        }
+        if self.for_dev && !self.file.dev_has(&["files", "secret_variable"]) {
+            let note = format!("dev does not read {variable}, unless [environments.dev.files] has `secret_variable`");
+            return self.left_out.push(note);
+        }
+        self.add_hidden_value(Kind::BucketKey, "", "", self.read_variable(Some(variable)));
     }
 
     /// Whether the deployment uses a key that may be meant for production. `path` is the key's path below `machines`.

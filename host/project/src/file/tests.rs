@@ -115,6 +115,40 @@ fn test_users_have_the_grants_of_sign_in() {
 }
 
 #[test]
+fn with_visitors_a_test_user_has_only_what_a_real_one_could() {
+    let staff = "[sign_in.groups.staff]\ngrants = ['admin@shop']\naddresses = ['Ada@example.test']\n[visitors]\n";
+    let project = file(&format!("{SIGN_IN}{staff}[dev]\nusers = {{ ada = [], bob = [] }}\n"), Some(DEV)).unwrap();
+    let users = project.test_users().unwrap();
+    assert_eq!(users["ada"], ["admin@shop"]);
+    assert!(users["bob"].is_empty());
+    let error = file(&format!("{SIGN_IN}{staff}[dev]\nusers.bob = ['read']\n"), Some(DEV)).err().unwrap();
+    assert!(error.why.contains("no real user gets read"), "{error}");
+}
+
+#[test]
+fn mistakes_in_groups_and_visitors_are_refused() {
+    for (more, words) in [
+        ("[sign_in.groups.a]\ngrants = ['admin']", "beyond the project"),
+        ("[sign_in.groups.a]\ngrants = ['read@shop']\naddresses = ['example.test']", "no address or domain"),
+        ("[sign_in.groups.a]\ngrants = ['read@shop']\nclaims.realm_access.roles = 'a'", "into quotes"),
+        ("[sign_in.groups.a]\ngrants = ['read@shop']\nprovider = 'other'", "no provider other"),
+        ("[visitors]\nmethods.'*' = ['List']", "not among the project's machines"),
+        ("[visitors]\ncalls_per_minute = 0", "nonzero"),
+    ] {
+        let error = file(&format!("{SIGN_IN}{more}"), None).err().unwrap();
+        assert!(error.why.contains(words), "{more}: {error}");
+    }
+}
+
+#[test]
+fn only_dev_gets_a_table_of_visitors_that_opens_nothing() {
+    for environment in [None, Some(DEV)] {
+        let rules = file("[visitors]", environment).unwrap().visitor_rules(|_, name| Ok(name.to_owned())).unwrap();
+        assert_eq!(rules.is_some(), environment.is_some());
+    }
+}
+
+#[test]
 fn mistakes_in_sign_in_are_refused() {
     for (right, wrong, why) in [
         ("write@shop", "write", "beyond the project"),
@@ -123,6 +157,11 @@ fn mistakes_in_sign_in_are_refused() {
         ("id.test/a", "login.microsoftonline.com/common/v2.0", "one tenant"),
         ("*@A.test", "*a.test", "who may sign in"),
         ("grants", "days = 91\ngrants", "`days`"),
+        ("allow", "former_issuer = 'id.test', allow", "`former_issuer`"),
+        ("allow", "base_scopes = ['email'], allow", "must have \"openid\""),
+        ("allow", "base_scopes = [], allow", "needs a scope"),
+        ("allow", "parameters.response_mode = 'form_post', allow", "cannot have response_mode"),
+        ("allow", "parameters.prompt = 'none', allow", "`prompt` none"),
     ] {
         let error = file(&SIGN_IN.replace(right, wrong), None).err().unwrap();
         assert!(error.why.contains(why), "{error}");
@@ -185,6 +224,19 @@ fn dev_has_a_folder_in_place_of_the_bucket_and_needs_no_secret_for_it() {
     for (old, new, why) in [("'pay'", "'other'", "the secret other"), ("{ shop", "{ till", "uploads to till")] {
         assert!(file(&files.replace(old, new), None).is_err_and(|error| error.why.contains(why)), "{why}");
     }
+}
+
+#[test]
+fn the_key_of_a_bucket_is_no_secret_of_the_machines_and_dev_reads_only_its_own() {
+    let files = "[files]\nallow.shop = 'MayUpload'\nbucket = 's3://shop'\nsecret_variable = 'KEY'\n";
+    let live = wanted(files, false);
+    assert!(values(&live).contains(&"$KEY"));
+    assert_eq!(live.manifest.machines, wanted("", false).manifest.machines);
+    let own_bucket = format!("{files}[environments.dev.files]\nbucket = 's3://own'\n");
+    for text in [files, own_bucket.as_str()] {
+        assert!(!values(&wanted(text, true)).contains(&"$KEY"), "{text}");
+    }
+    assert!(values(&wanted(&format!("{own_bucket}secret_variable = 'OWN'"), true)).contains(&"$OWN"));
 }
 
 #[test]

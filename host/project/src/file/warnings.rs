@@ -24,6 +24,12 @@ impl ProjectFile {
                 warnings.push(self.error(name.span(), format!("the provider {name}: {why}")));
             }
         }
+        for (name, group) in self.sign_in.iter().flat_map(|sign_in| &sign_in.groups) {
+            for entry in group.addresses.iter().filter(|entry| has_stray_punctuation(entry)) {
+                let why = format!("the group {name}: {entry:?} matches nobody. Write only the address");
+                warnings.push(self.error(name.span(), why));
+            }
+        }
         for machines in self.machines.values() {
             let secrets = machines.secrets.iter().map(|(name, secret)| (name, "variable", &secret.variable));
             let webhooks =
@@ -36,6 +42,8 @@ impl ProjectFile {
         }
         if let Some(files) = &self.files {
             warnings.extend(self.unit_warnings(files.get_ref()));
+            let why = variable_warning("secret_variable", files.get_ref().secret_variable.as_deref());
+            warnings.extend(why.map(|why| self.error(files.span(), format!("[files]: {why}"))));
         }
         warnings
     }

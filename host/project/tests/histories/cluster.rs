@@ -254,7 +254,7 @@ impl Cluster {
     /// Notes what hosts serve, under the paths of the file.
     fn serve(
         &mut self,
-        Deployment { domains, routes, page, fallback, values, headers, sign_in, files, .. }: &Deployment,
+        Deployment { domains, routes, page, fallback, values, headers, sign_in, files, visitors, .. }: &Deployment,
     ) {
         self.state.facts.retain(|key, _| split_key(key).1 != "serves");
         let mut put = |path: &str, value: &str| {
@@ -274,13 +274,33 @@ impl Cluster {
         put("sign_in.grants", &sign_in.grants.join(","));
         put("sign_in.claims", &sign_in.claims.join(","));
         put("sign_in.days", &sign_in.days.to_string());
+        for group in &sign_in.groups {
+            let table = format!("sign_in.groups.{}", group.name);
+            put(&format!("{table}.grants"), &group.grants.join(","));
+            put(&format!("{table}.addresses"), &group.addresses.join(","));
+            put(&format!("{table}.provider"), &group.provider);
+            for (name, value) in group.claims.iter().filter_map(|claim| claim.split_once('=')) {
+                put(&format!("{table}.claims.{name}"), value);
+            }
+        }
+        if let Some(rules) = visitors {
+            put("visitors.calls_per_minute", &rules.calls_per_minute.to_string());
+            for entry in &rules.open {
+                put(&format!("visitors.methods.{}", entry.machines), &entry.methods.join(","));
+            }
+        }
         for one in sign_in.providers {
+            for (key, value) in one.parameters.iter().filter_map(|parameter| parameter.split_once('=')) {
+                put(&format!("sign_in.providers.{}.parameters.{key}", one.name), value);
+            }
             for (key, value) in [
                 ("issuer", one.issuer),
                 ("client_id", one.client_id),
                 ("secret_variable", one.secret_machines),
                 ("allow", one.allow.join(",")),
                 ("scopes", one.scopes.join(",")),
+                ("base_scopes", one.base_scopes.join(",")),
+                ("former_issuer", one.former_issuer),
             ] {
                 put(&format!("sign_in.providers.{}.{key}", one.name), &value);
             }
@@ -308,7 +328,7 @@ impl Cluster {
     }
 }
 
-fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, String); 11] {
+fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, String); 12] {
     let storage = storage.clone();
     let days = |ms: u64| format!("{}d", ms / 86_400_000);
     [
@@ -316,6 +336,7 @@ fn keys_of_files(storage: &telegraft_proto::v1::FileStorage) -> [(&'static str, 
         ("bucket", storage.bucket),
         ("endpoint", storage.endpoint),
         ("secret", storage.secret),
+        ("secret_variable", storage.secret_variable),
         ("region", storage.region),
         ("folder", storage.folder),
         ("size_max", storage.size_max.to_string()),

@@ -73,6 +73,8 @@ pub fn wanted(values: &Values) -> Facts {
                 put(format!("shop secret sign-in-{name}"), format!("{}|https://a", text(path)));
                 put(format!("- serves {path}"), "shop".into());
             }
+            ["sign_in", "groups", _, "provider"] if *value == "''" => {}
+            ["visitors", ..] => put(format!("- serves {path}"), text(path)),
             ["sign_in", ..] => {
                 put(format!("- serves {path}"), text(path));
                 for (key, usual) in
@@ -112,6 +114,21 @@ pub fn rollback_target(history: &[Revision]) -> Option<usize> {
     }
     let other = history.iter().rposition(|one| one.is_done && one.code() != code)?;
     history[other + 1..].iter().all(|one| !one.is_done || one.kind != Kind::Rollback).then_some(other)
+}
+
+/// What a rollback to `target` asks for. Files stay where the last finished revision has them.
+pub fn wanted_by_rollback(target: &Revision, history: &[Revision]) -> Facts {
+    const BUCKET: &str = "- serves files.bucket";
+    let mut wanted = target.code();
+    let present = &history.iter().rfind(|one| one.is_done).unwrap().wanted;
+    if wanted.contains_key(BUCKET) && present.contains_key(BUCKET) {
+        for name in ["bucket", "endpoint", "region", "secret", "secret_variable"] {
+            let key = format!("- serves files.{name}");
+            wanted.remove(&key);
+            wanted.extend(present.get(&key).map(|value| (key, value.clone())));
+        }
+    }
+    wanted
 }
 
 /// A revision that is submitted to a cluster.
@@ -174,13 +191,19 @@ impl Attempt<'_> {
             if self.new.kind == Kind::Rollback
                 && let Some(provider) = key.strip_suffix(".allow")
             {
-                let issuer = format!("{provider}.issuer");
-                let is_allowed = self.before.get(&issuer) == self.new.wanted.get(&issuer).map(String::as_str)
+                let is_allowed = issuer_of_ids(&self.before.facts, provider)
+                    == issuer_of_ids(&self.new.wanted, provider)
                     && self.before.get(key).is_some_and(|has| has == "*" || has == wanted.as_str());
                 // No operator can remove this obstacle.
                 obstacles.extend((!is_allowed).then(|| (key.clone(), Some(BROKEN.to_owned()))));
             }
             if self.new.kind == Kind::Rollback && self.before.get(key).is_some_and(|has| gives_more(key, has, wanted)) {
+                obstacles.push((key.clone(), Some(BROKEN.to_owned())));
+            }
+            if self.new.kind == Kind::Rollback
+                && key == "- serves sign_in.groups.staff.grants"
+                && widens_group(&self.before.facts, &self.new.wanted)
+            {
                 obstacles.push((key.clone(), Some(BROKEN.to_owned())));
             }
             if key.ends_with("files.former_clusters")
@@ -265,6 +288,10 @@ impl Attempt<'_> {
     }
 }
 
+fn issuer_of_ids<'f>(facts: &'f Facts, provider: &str) -> Option<&'f String> {
+    facts.get(&format!("{provider}.former_issuer")).or_else(|| facts.get(&format!("{provider}.issuer")))
+}
+
 /// Whether logins gain by a key's change.
 fn gives_more(key: &str, has: &str, wanted: &str) -> bool {
     match key {
@@ -272,6 +299,21 @@ fn gives_more(key: &str, has: &str, wanted: &str) -> bool {
         "- serves sign_in.days" => has.parse::<u32>().unwrap() < wanted.parse::<u32>().unwrap(),
         _ => false,
     }
+}
+
+/// Whether the group of the `wanted` facts gives a present login more.
+fn widens_group(present: &Facts, wanted: &Facts) -> bool {
+    let values =
+        |name: &str| [present, wanted].map(|facts| facts.get(&format!("- serves sign_in.groups.staff.{name}")));
+    let [had_grants, grants] = values("grants");
+    let [had_addresses, addresses] = values("addresses");
+    let [had_claim, claim] = values("claims.teams");
+    let [had_provider, provider] = values("provider");
+    let is_known = (had_grants == grants || had_grants.is_some_and(|had| had.starts_with("write@")))
+        && had_addresses == addresses
+        && (claim.is_none() || had_claim == claim)
+        && (had_provider.is_none() || had_provider == provider);
+    present.contains_key("- serves sign_in.grants") && !is_known
 }
 
 /// What becomes of a key that has left the file.

@@ -15,6 +15,7 @@ use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{
     credentials::{Credentials, Purpose},
     guard::{AuthenticatedCaller, Guard},
+    visitors::DevPageRequest,
     who::{Scope, Who},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -122,6 +123,11 @@ fn requirement_of_path(path: &str) -> Requirement {
     }
 }
 
+/// Whether a gRPC path is that of a module's method.
+pub fn is_method_of_module(path: &str) -> bool {
+    requirement_of_path(path) == Requirement::OfModule
+}
+
 /// The methods that show the state of hosts and replicas, and neither data nor logs.
 const DIAGNOSIS_METHODS: [&str; 8] = [
     "Access/WhoAmI",
@@ -162,11 +168,14 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Authen
             requirement,
             Requirement::Call(_) | Requirement::OfModule | Requirement::Stream | Requirement::Watch
         );
-        if !guard.is_required() && credentials.is_empty() && is_application_call {
+        let is_checked = guard.is_required() || request.extensions().get::<DevPageRequest>().is_some();
+        if !is_checked && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
         let purpose = purpose_of_path(request.uri().path());
         let who = guard.authenticate_for(purpose, &credentials, remote.map(Remote::address)).await?;
+        let extensions = request.extensions();
+        let who = guard.apply_dev_rules(who, extensions).await?;
         if requirement == Requirement::Stream {
             request.extensions_mut().insert(guard.stream_credentials(credentials));
         } else if matches!(requirement, Requirement::OfModule | Requirement::Watch) {

@@ -3,6 +3,7 @@
 //!
 //! | module | content |
 //! |---|---|
+//! | `access_warnings` | whom the cluster admits, if that may surprise the author |
 //! | `file` | reading `telegraft.toml` |
 //! | `build`, `page`, `esbuild` | building the modules, the clients and the page |
 //! | `submit` | the uploads, and the call that begins a deployment |
@@ -11,6 +12,7 @@
 //! | `display`, `status` | printing plans and revisions |
 //! | `advice` | naming the project's cluster in the commands that messages advise |
 
+mod access_warnings;
 pub mod advice;
 pub mod build;
 mod cancel;
@@ -40,7 +42,7 @@ use telegraft_project::{
     file::{BuildOutput, ProjectFile},
     list_names,
 };
-use telegraft_proto::v1::{DeployProject, GetIdentity};
+use telegraft_proto::v1::DeployProject;
 use telegraft_reconciler::DeploymentFiles;
 
 use self::{
@@ -135,6 +137,15 @@ pub struct DeployArgs {
     /// Deploy although a change breaks deployed clients. Only a project with a derived service needs this
     #[arg(long, conflicts_with_all = ["status", "build_only"])]
     allow_breaking_changes: bool,
+    /// Deploy although the users of a sign-in provider get other ids, and so lose what modules have stored for them
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
+    allow_new_identities: bool,
+    /// Do not try a changed sign-in provider or bucket first, as when it is down for a while
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
+    skip_probes: bool,
+    /// Replace the bucket's key and the secrets of sign-in by the values of their variables, as after a rotation
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel", "rollback", "revision"])]
+    replace_credentials: bool,
 }
 
 /// Creates an application.
@@ -207,6 +218,9 @@ pub async fn deploy(
         allowed_losses: args.allow_data_loss.clone(),
         defer: args.defer.clone(),
         list_unreachable: true,
+        skip_probes: args.skip_probes,
+        allow_new_identities: args.allow_new_identities,
+        replace_credentials: args.replace_credentials,
         ..DeployProject::default()
     };
     if request.strict_checks && !ClusterFeature::DataLossChecks.is_enabled_at(level) {
@@ -225,9 +239,7 @@ pub async fn deploy(
             request.changes_environment = confirm_environment(&target, &request).await?;
         }
         let (wanted, built) = Builder::default().build(&file, false, output)?;
-        if wanted.manifest.deployment.as_ref().is_some_and(|deployment| deployment.sign_in.is_some()) {
-            warn_if_open(&target).await;
-        }
+        access_warnings::print(&target, &file).await;
         request.manifest = Some(wanted.manifest);
         request.values = wanted.values;
         files = built;
@@ -257,6 +269,7 @@ fn check_level(args: &DeployArgs, level: u32) -> Result<(), Failure> {
         ("--revision", args.revision.is_some(), ClusterFeature::Revisions),
         ("--defer", !args.defer.is_empty(), ClusterFeature::Deferrals),
         ("--cancel", args.cancel, ClusterFeature::Deferrals),
+        ("--replace-credentials", args.replace_credentials, ClusterFeature::ProjectCredentials),
     ];
     for (flag, is_given, feature) in flags {
         if is_given && !feature.is_enabled_at(level) {
@@ -271,18 +284,6 @@ fn note_environments(file: &ProjectFile) {
     let names = file.environments().join(", ");
     if !names.is_empty() {
         stderr_line(format_args!("note: without --env, no environment of telegraft.toml applies. It has: {names}"));
-    }
-}
-
-/// Warns if the host admits callers who have not signed in. If the host does not answer, the submission reports that
-/// later.
-async fn warn_if_open(target: &Target) {
-    let Ok(connection) = target.connect().await else { return };
-    if connection.access().who_am_i(connection.request(GetIdentity {})).await.is_ok_and(|me| me.get_ref().open) {
-        stderr_line(format_args!(
-            "warning: this host is open (access.required is not set), so `allow` and `grants` of [sign_in] keep no anonymous \
-             caller out: see docs/operating/access.md"
-        ));
     }
 }
 
