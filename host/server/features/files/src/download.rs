@@ -84,8 +84,7 @@ pub async fn answer(
         return Ok(Response::from_parts(head, stream::empty().boxed()));
     }
     let remaining_bytes = range.end - range.start;
-    let memory =
-        files.reserve_memory(StorageOperation::Download, &record.name, remaining_bytes.min(BUFFER_BYTES)).await?;
+    let memory = files.reserve_for_download(&record.name, remaining_bytes.min(BUFFER_BYTES)).await?;
     let failed = |error: anyhow::Error| files.record_failure(&project.name, StorageOperation::Download, &error);
     let location = storage::open(files, host, &directory.rules, project).await.map_err(failed)?;
     let chunks = open_object(&location, &row, range).await.map_err(failed)?;

@@ -7,6 +7,7 @@
 //! | `storage` | how a project's bucket or folder is reached, and the names in it |
 //! | `tasks` | what hosts ask each other of a machine's rows |
 //! | `upload`, `download`, `error` | the two transfers, and why they fail |
+//! | `uploader_limits` | how much memory the uploads of one user may hold |
 //! | `links` | the proofs of links, and how long they last |
 //! | `spans`, `backup_lookup` | which states of machines the scheduled backups can restore; which of them are listed |
 //! | `claims`, `leases` | which objects restored machines need of their originals; how long that counts |
@@ -36,6 +37,7 @@ mod storage;
 mod storage_checks;
 pub mod tasks;
 pub mod upload;
+mod uploader_limits;
 mod waiting;
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};

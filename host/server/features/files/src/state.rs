@@ -26,9 +26,9 @@ use telegraft_server_outside::{
     keys::KeyFile,
     shares::{Share, Shares},
 };
-use tokio::time::timeout;
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
-use crate::{error::TransferError, waiting::WaitingBytes};
+use crate::{error::TransferError, uploader_limits::UploaderLimits, waiting::WaitingBytes};
 
 /// How long a transfer waits for memory.
 const MEMORY_WAIT_MAX: Duration = Duration::from_secs(20);
@@ -80,26 +80,56 @@ pub(crate) struct Counts {
     pub failures: AtomicU64,
 }
 
+/// The memory of one kind of uploads.
+struct UploadPool {
+    shares: Arc<Shares>,
+    uploaders: UploaderLimits,
+}
+
+impl UploadPool {
+    fn new(bytes: u64) -> Self {
+        Self { shares: Shares::of_bytes(bytes), uploaders: UploaderLimits::of_pool(bytes) }
+    }
+}
+
+/// The memory that an upload holds. It is returned on drop.
+pub(crate) struct UploadShare {
+    _of_machine: Share,
+    _of_uploader: OwnedSemaphorePermit,
+}
+
 /// The memory of transfers. An upload of several parts may keep its share for hours, so no other kind waits for that.
 struct Memory {
-    long_uploads: Arc<Shares>,
-    short_uploads: Arc<Shares>,
+    long_uploads: UploadPool,
+    short_uploads: UploadPool,
     downloads: Arc<Shares>,
+}
+
+/// What a transfer of so many bytes counts for.
+fn counted_bytes(bytes: u64) -> u64 {
+    bytes.clamp(TRANSFER_BYTES_MIN, PART_BYTES)
 }
 
 impl Memory {
     fn new(bytes: u64) -> Self {
-        let pool = |bytes: u64| Shares::of_bytes(bytes.max(4 * PART_BYTES));
-        Self { long_uploads: pool(bytes), short_uploads: pool(bytes / 2), downloads: pool(bytes) }
+        let pool_bytes = |bytes: u64| bytes.max(4 * PART_BYTES);
+        Self {
+            long_uploads: UploadPool::new(pool_bytes(bytes)),
+            short_uploads: UploadPool::new(pool_bytes(bytes / 2)),
+            downloads: Shares::of_bytes(pool_bytes(bytes)),
+        }
     }
 
-    async fn take(&self, work: StorageOperation, machine: &str, bytes: u64) -> Option<Share> {
-        let shares = match work {
-            StorageOperation::Upload if bytes > PART_BYTES => &self.long_uploads,
-            StorageOperation::Upload => &self.short_uploads,
-            StorageOperation::Download | StorageOperation::Removal | StorageOperation::Claim => &self.downloads,
-        };
-        shares.take(&Arc::from(machine), bytes.clamp(TRANSFER_BYTES_MIN, PART_BYTES)).await
+    async fn take_for_upload(&self, machine: &str, uploader: &str, bytes: u64) -> Option<UploadShare> {
+        let pool = if bytes > PART_BYTES { &self.long_uploads } else { &self.short_uploads };
+        // The user's limit comes first, so that no upload beyond it stands in the machine's queue.
+        let of_uploader = pool.uploaders.take(uploader, counted_bytes(bytes)).await?;
+        let of_machine = pool.shares.take(&Arc::from(machine), counted_bytes(bytes)).await?;
+        Some(UploadShare { _of_machine: of_machine, _of_uploader: of_uploader })
+    }
+
+    async fn take_for_download(&self, machine: &str, bytes: u64) -> Option<Share> {
+        self.downloads.take(&Arc::from(machine), counted_bytes(bytes)).await
     }
 }
 
@@ -128,14 +158,20 @@ impl Files {
         })
     }
 
-    /// Waits for the memory of a machine's transfer, which is at most a part.
-    pub(crate) async fn reserve_memory(
+    /// Waits for the memory of a user's upload to a machine, which is at most a part.
+    pub(crate) async fn reserve_for_upload(
         &self,
-        work: StorageOperation,
         machine: &str,
+        uploader: &str,
         bytes: u64,
-    ) -> Result<Share, TransferError> {
-        let share = timeout(MEMORY_WAIT_MAX, self.memory.take(work, machine, bytes)).await;
+    ) -> Result<UploadShare, TransferError> {
+        let share = timeout(MEMORY_WAIT_MAX, self.memory.take_for_upload(machine, uploader, bytes)).await;
+        share.ok().flatten().ok_or(TransferError::Busy)
+    }
+
+    /// Waits for the memory of a machine's download, which is at most a part.
+    pub(crate) async fn reserve_for_download(&self, machine: &str, bytes: u64) -> Result<Share, TransferError> {
+        let share = timeout(MEMORY_WAIT_MAX, self.memory.take_for_download(machine, bytes)).await;
         share.ok().flatten().ok_or(TransferError::Busy)
     }
 
@@ -183,12 +219,28 @@ mod tests {
 
     use super::*;
 
+    fn try_upload(memory: &Memory, uploader: &str, bytes: u64) -> Option<UploadShare> {
+        memory.take_for_upload("a", uploader, bytes).now_or_never().flatten()
+    }
+
     #[test]
     fn long_uploads_hold_up_no_other_transfer() {
         let memory = Memory::new(32 << 20);
-        let take = |work: StorageOperation, bytes: u64| memory.take(work, "a", bytes).now_or_never().flatten();
-        let long: Vec<Share> = std::iter::from_fn(|| take(StorageOperation::Upload, 1 << 30)).collect();
+        let long: Vec<UploadShare> = std::iter::from_fn(|| try_upload(&memory, "", 1 << 30)).collect();
         assert_eq!(long.len(), 4);
-        assert!(take(StorageOperation::Upload, PART_BYTES).is_some() && take(StorageOperation::Download, 1).is_some());
+        assert!(try_upload(&memory, "", PART_BYTES).is_some());
+        assert!(memory.take_for_download("a", 1).now_or_never().flatten().is_some());
+    }
+
+    #[test]
+    fn the_uploads_of_one_user_leave_room_for_another() {
+        for bytes in [1, PART_BYTES, 1 << 30] {
+            let memory = Memory::new(32 << 20);
+            let mut of_ada: Vec<UploadShare> = std::iter::from_fn(|| try_upload(&memory, "ada", bytes)).collect();
+            assert!(of_ada.len() >= 2, "{bytes}");
+            assert!(try_upload(&memory, "bob", bytes).is_some(), "{bytes}");
+            of_ada.clear();
+            assert!(try_upload(&memory, "ada", bytes).is_some(), "{bytes}");
+        }
     }
 }

@@ -146,7 +146,7 @@ impl Upload {
     async fn store(&self, body: &mut UploadBody) -> Result<CommitFile, TransferError> {
         let host = &self.machines.host;
         let size = self.offer.size;
-        let _memory = self.files.reserve_memory(StorageOperation::Upload, &self.record.name, size).await?;
+        let _memory = self.files.reserve_for_upload(&self.record.name, &self.uploader, size).await?;
         let id = FileId(rand::random()).to_string();
         let origin = host.origin(self.record.group);
         let place =
