@@ -107,9 +107,8 @@ impl Rules {
     /// Whether a secret of machines stands for a credential of their project, so that no module may use it.
     #[must_use]
     pub fn is_reserved_for_hosts(&self, secret: &Rule) -> bool {
-        self.reserved_secrets.values().flat_map(|secrets| secrets.iter()).any(|reserved| {
-            reserved.name == secret.name && reserved.machines.iter().any(|own| Selector(own).overlaps(&secret.machines))
-        })
+        let mut reserved = self.reserved_secrets.values().flat_map(|secrets| secrets.iter());
+        reserved.any(|one| one.covers(&secret.machines, &secret.name))
     }
 
     /// The rules of one kind, by machines and name.

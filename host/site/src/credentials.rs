@@ -8,7 +8,10 @@
 //! [`MachineSecret`] until the next deployment has copied it.
 
 use ring::digest::{SHA256, digest};
-use telegraft_proto::v1::{Deployment, FileStorage, Project, SignInProvider};
+use telegraft_proto::{
+    Selector,
+    v1::{Deployment, FileStorage, Project, SignInProvider},
+};
 
 use crate::{hex, sign_in::secret_name};
 
@@ -48,6 +51,14 @@ pub struct MachineSecret {
     pub name: String,
     /// The names and prefixes that may have it.
     pub machines: Vec<String>,
+}
+
+impl MachineSecret {
+    /// Whether the stored secret `name` of these `machines` may be this one.
+    #[must_use]
+    pub fn covers(&self, machines: &str, name: &str) -> bool {
+        self.name == name && self.machines.iter().any(|own| Selector(own).overlaps(machines))
+    }
 }
 
 /// Describes one credential, without its value.

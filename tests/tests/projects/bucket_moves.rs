@@ -115,3 +115,21 @@ async fn a_key_is_replaced_only_on_request_and_only_a_changed_bucket_is_tried() 
     papers.server.rules().outage = None;
     papers.hosts.cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deploy_names_a_copy_of_the_key_that_modules_could_use_again() -> Result<()> {
+    const ADVICE: &str = "telegraft secret remove bucket --machine 'docs'";
+    let papers = Papers::start_on(1).await?;
+    let is_advised = async || {
+        let ran = papers.deploy_with_key("", "--dry-run").await?;
+        ensure!(ran.code == 0, "{ran:?}");
+        Ok::<_, anyhow::Error>(ran.stdout.contains(ADVICE) || ran.stderr.contains(ADVICE))
+    };
+    assert!(!is_advised().await?);
+    papers.edit(&format!("secrets.bucket = {{ destinations = [\"{}\"] }}", url_of(&papers.server)), "")?;
+    papers.edit("secret = \"bucket\"", "secret_variable = \"BUCKET_KEY\"")?;
+    assert!(is_advised().await?);
+    papers.run("secret remove bucket --machine docs").await?;
+    assert!(!is_advised().await?);
+    papers.hosts.cluster.passed()
+}

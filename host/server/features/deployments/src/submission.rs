@@ -197,6 +197,8 @@ impl Submission<'_> {
         rehearsal: Rehearsal<'_>,
     ) -> Result<Vec<CredentialChange>, Refusal> {
         let wanted = &plan.record;
+        let present = self.requester.host.directory.current().project(&request.project).unwrap_or_default();
+        plan.notes.extend(credentials::leftover_notes(&rehearsal.state, &present, wanted));
         if !wanted.current.as_ref().is_some_and(|new| new.sign_in.is_some() || new.files.is_some()) {
             return Ok(Vec::new());
         }
