@@ -5,7 +5,7 @@ use telegraft_directory::has_full_manifest;
 use telegraft_proto::v1::{
     HiddenValue, Manifest, Revision, hidden_value::Kind as HiddenKind, revision::Kind, revision_progress::State,
 };
-use telegraft_site::files::describe_place;
+use telegraft_site::{files::describe_place, visitors::open_methods};
 
 use crate::{
     differences::{hash_key_of, newly_allowed, newly_former, newly_granted},
@@ -45,6 +45,7 @@ pub fn plan_submission(
     if revision.kind() == Kind::Rollback {
         plan.notes.extend(rollback_notes(revision.origin, history, observed));
         plan.notes.extend(kept_storage_note(&revision, history));
+        plan.notes.extend(reopening_notes(&revision, observed));
         plan.obstacles.extend(readmission_obstacle(revision.origin, history, observed));
         plan.obstacles.extend(wider_logins_obstacle(revision.origin, history, observed));
         plan.obstacles.extend(file_loss_obstacle(revision.origin, history, observed));
@@ -204,6 +205,21 @@ fn file_loss_obstacle(number: u64, history: &[Revision], observed: &ObservedClus
         "a rollback would remove the files of the cluster {id}: deploy the earlier sources without it in \
          `former_clusters`, or if it has ended for good, run `telegraft deploy --revision {number}`"
     ))
+}
+
+/// A note for each method that is closed to visitors now, and that a rollback opens.
+fn reopening_notes(rollback: &Revision, observed: &ObservedCluster) -> Vec<String> {
+    let Some(earlier) = deployment(rollback).and_then(|wanted| wanted.visitors.as_ref()) else { return Vec::new() };
+    let project = observed.projects.iter().find(|one| one.name == observed.project);
+    let present = project.and_then(|project| project.current.as_ref()?.visitors.as_ref());
+    let mut notes = Vec::new();
+    for entry in &earlier.open {
+        let open_now = present.map(|rules| open_methods(rules, &entry.machines)).unwrap_or_default();
+        for method in entry.methods.iter().filter(|method| !open_now.contains(method)) {
+            notes.push(format!("the rollback OPENS {method} in {} to visitors again", entry.machines));
+        }
+    }
+    notes
 }
 
 /// The note of a rollback that leaves the files in another storage than its origin had.

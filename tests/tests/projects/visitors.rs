@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use prost::Message;
 use serde_json::{Value, json};
 use telegraft_fixtures::BOARD;
-use telegraft_proto::v1::{LiveRead, LiveReads, ReadCall, WatchEvents, WriteCall};
+use telegraft_proto::v1::{LiveRead, LiveReads, ReadCall, StreamCall, WatchEvents, WriteCall, stream_call};
 use telegraft_tests::{
     dev::{Dev, DevPorts},
     polling::{PATIENCE, until},
@@ -170,6 +170,16 @@ impl Caller<'_> {
         self.roles(call).await
     }
 
+    /// The whole response to one write in a `ClientStream`, sent as a page would send it.
+    async fn write_in_stream(self, method: &str) -> Result<String> {
+        let write = WriteCall { method: full_name(method), ..WriteCall::default() };
+        let message = StreamCall { call: Some(stream_call::Call::Write(write)), ..StreamCall::default() };
+        let frame = framed(0, &message.encode_to_vec());
+        let call = Call::post("/telegraft.v1.Telegraft/ClientStream", "application/grpc-web+proto", frame);
+        let body = timeout(PATIENCE, self.begin(call).await?.into_body().collect()).await??.to_bytes();
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
     /// Tries each method on each transport, and the machine's route.
     async fn check_reach(self, reach: Reach) -> Result<()> {
         let expected = |method: &str| reach.methods.contains(&method).then(|| reach.roles.to_owned());
@@ -223,7 +233,12 @@ impl Studio {
 
     /// Signs a user in, and returns a token.
     async fn token(&self, claims: Value) -> Result<String> {
-        let mut browser = Browser::new("desk.test");
+        self.token_under("desk.test", claims).await
+    }
+
+    /// Like [`Self::token`], for the project with this domain.
+    async fn token_under(&self, domain: &str, claims: Value) -> Result<String> {
+        let mut browser = Browser::new(domain);
         let page = browser.sign_in([self.hosts[0]; 2], &self.provider, claims).await?;
         ensure!(page.status == 303, "{page:?}");
         Ok(browser.session(self.hosts[0]).await?["token"].as_str().context("no token")?.to_owned())
@@ -332,6 +347,39 @@ async fn live_reads_end_when_a_role_or_a_method_is_taken_away() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_names_each_method_that_it_opens() -> Result<()> {
+    let studio = Studio::start(1).await?;
+    studio.deploy(&PROJECT.replace("\"Look\", ", "")).await?;
+    let ran = studio.desk.0.run(1, ADMIN, "deploy FOLDER --rollback --dry-run").await?;
+    succeeded(&ran, "OPENS board.v1.Board/Look in front")?;
+    ensure!(!format!("{ran:?}").contains("OPENS board.v1.Board/Post"), "{ran:?}");
+    studio.desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_login_of_another_project_gets_no_role_and_no_method() -> Result<()> {
+    const OTHER_PROJECT: &str = r#"name = "other"
+domains = ["other.test"]
+machines.annex.module = "board.wasm"
+
+[sign_in]
+grants = ["read@annex"]
+PROVIDER
+"#;
+    let studio = Studio::start(1).await?;
+    let host = studio.hosts[0];
+    studio.deploy(OTHER_PROJECT).await?;
+    // With the same provider, this address belongs to the staff of the first project.
+    let token = studio.token_under("other.test", user("bob@studio.test")).await?;
+    let at_home = Caller { host, token: &token, machine: "annex" };
+    assert_eq!(at_home.roles(connect("Audit")).await?.as_deref(), Some("read"));
+    for machine in ["front", "office"] {
+        Caller { machine, ..at_home }.check_reach(NOTHING).await.context(machine)?;
+    }
+    studio.desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_address_behind_a_proxy_has_its_own_limit() -> Result<()> {
     let studio = Studio::start(1).await?;
     studio.deploy(&PROJECT.replace("[visitors]", "[visitors]\ncalls_per_minute = 1")).await?;
@@ -421,6 +469,12 @@ async fn dev_refuses_the_calls_of_a_page_as_a_cluster_would() -> Result<()> {
         }
     }
     assert_eq!(visitor.roles(Call::new(Method::GET, "/front")).await?, None);
+    // Ada may only read this machine, so her stream begins, and its write is refused.
+    let ada = Caller { token: "test-user:ada", ..visitor };
+    let response = ada.write_in_stream("Clear").await?;
+    ensure!(response.contains("this call needs"), "{response}");
+    let response = Caller { token: "test-user:grace", ..visitor }.write_in_stream("Clear").await?;
+    assert_eq!(roles_in(response.as_bytes()).as_deref(), Some("read,staff"), "{response}");
     // A command stands for an operator.
     dev.ask(1, &["call", "Clear", "{}", "--machine", "office"]).await?.json()?;
     ensure!(dev.stop().await?.success());

@@ -221,6 +221,11 @@ impl Guard {
         if extensions.get::<DevPageRequest>().is_none() {
             return Ok(who);
         }
+        self.require_permissions(who).await
+    }
+
+    /// Returns a caller that needs permissions even on an open host.
+    async fn require_permissions(&self, who: Who) -> Result<Who, Refusal> {
         let mut who = who.with_need_of_permission();
         Box::pin(self.confirm_roles(&mut who)).await.map(|()| who)
     }
@@ -276,9 +281,10 @@ impl Guard {
         if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
     }
 
-    /// Keeps the credentials of a stream of calls.
-    pub fn stream_credentials(&self, credentials: Credentials) -> StreamCredentials {
-        StreamCredentials { guard: self.clone(), credentials }
+    /// Keeps the credentials of a stream of calls, whose request has these `extensions`.
+    pub fn stream_credentials(&self, credentials: Credentials, extensions: &Extensions) -> StreamCredentials {
+        let is_from_dev_page = extensions.get::<DevPageRequest>().is_some();
+        StreamCredentials { guard: self.clone(), credentials, is_from_dev_page }
     }
 
     /// Keeps the credentials of a call that may be a subscription.
@@ -458,6 +464,8 @@ impl Guard {
 pub struct StreamCredentials {
     guard: Guard,
     credentials: Credentials,
+    /// Whether the stream began as a [`DevPageRequest`].
+    is_from_dev_page: bool,
 }
 
 impl StreamCredentials {
@@ -467,6 +475,7 @@ impl StreamCredentials {
     ///
     /// Refuses a token that has expired or was revoked, or of which this host cannot tell.
     pub async fn who(&self) -> Result<Who, Refusal> {
-        self.guard.authenticate(&self.credentials, None).await
+        let who = self.guard.authenticate(&self.credentials, None).await?;
+        if self.is_from_dev_page { self.guard.require_permissions(who).await } else { Ok(who) }
     }
 }

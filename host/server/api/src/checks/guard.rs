@@ -177,7 +177,8 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Authen
         let extensions = request.extensions();
         let who = guard.apply_dev_rules(who, extensions).await?;
         if requirement == Requirement::Stream {
-            request.extensions_mut().insert(guard.stream_credentials(credentials));
+            let renewal = guard.stream_credentials(credentials, request.extensions());
+            request.extensions_mut().insert(renewal);
         } else if matches!(requirement, Requirement::OfModule | Requirement::Watch) {
             proven = Some(guard.remember_caller(credentials, who.clone()));
         }
