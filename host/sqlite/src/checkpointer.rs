@@ -305,7 +305,7 @@ struct ThreadSlot {
 
 impl ThreadSlot {
     fn take() -> Option<ThreadSlot> {
-        let others = THREADS.fetch_update(Relaxed, Relaxed, |now| (now < THREADS_MAX).then_some(now + 1)).ok()?;
+        let others = THREADS.try_update(Relaxed, Relaxed, |now| (now < THREADS_MAX).then_some(now + 1)).ok()?;
         Some(ThreadSlot { may_pause: others < THREADS_MAX / 2 })
     }
 }

@@ -74,7 +74,7 @@ impl Capacity {
     /// Takes an amount; `None` if less than `reserve` would stay free.
     pub(crate) fn take(&self, amount: usize, reserve: usize) -> Option<CapacityShare> {
         self.0
-            .fetch_update(SeqCst, SeqCst, |free| free.checked_sub(amount).filter(|remaining| *remaining >= reserve))
+            .try_update(SeqCst, SeqCst, |free| free.checked_sub(amount).filter(|remaining| *remaining >= reserve))
             .ok()
             .map(|_| CapacityShare(Arc::clone(&self.0), amount))
     }

@@ -268,7 +268,7 @@ impl Charge {
     /// Releases `bytes` of this charge, or all of it if it is smaller.
     pub fn shrink(&self, bytes: u64) {
         let (Ok(previous) | Err(previous)) =
-            self.bytes.fetch_update(Relaxed, Relaxed, |previous| Some(previous.saturating_sub(bytes)));
+            self.bytes.try_update(Relaxed, Relaxed, |previous| Some(previous.saturating_sub(bytes)));
         self.account.release(previous.min(bytes));
     }
 }
