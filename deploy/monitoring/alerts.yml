@@ -389,7 +389,7 @@ groups:
         annotations:
           summary: "A host's clock is more than 5 seconds from those of the other hosts."
           description: "Synchronize the clock with NTP."
-          runbook: "docs/operating/cluster.md"
+          runbook: "docs/operating/resources.md#clocks"
 
       - alert: TelegraftClockOff
         expr: max by (job) (telegraft_condition{kind="clock_off"}) > 0
@@ -400,7 +400,7 @@ groups:
         annotations:
           summary: "A host's clock is more than clock.max_offset from those of the other hosts."
           description: "Synchronize the clock with NTP."
-          runbook: "docs/operating/cluster.md"
+          runbook: "docs/operating/resources.md#clocks"
 
       - alert: TelegraftPortFull
         expr: max by (job) (telegraft_condition{kind="port_full"}) > 0
@@ -411,7 +411,7 @@ groups:
         annotations:
           summary: "A port of a host refuses further connections."
           description: "Have clients close idle connections, or allow the port more."
-          runbook: "docs/operating/cluster.md"
+          runbook: "docs/operating/resources.md#open-files-and-connections"
 
       - alert: TelegraftMemoryShort
         expr: max by (job) (telegraft_condition{kind="memory_short"}) > 0
@@ -550,7 +550,7 @@ groups:
         annotations:
           summary: "A machine's time is ahead of a host's clock."
           description: "Check the clocks of all hosts."
-          runbook: "docs/operating/cluster.md"
+          runbook: "docs/operating/resources.md#clocks"
 
       - alert: TelegraftDatabaseNearLimit
         expr: max by (job) (telegraft_condition{kind="database_near_limit"}) > 0 unless on (job) ALERTS{alertname="TelegraftDatabaseNearLimit",kind=""}
@@ -780,6 +780,17 @@ groups:
           description: "Stop the copy, or give it another `backups.folder`. Then set `backups.folder` on this cluster's hosts to the branch that `telegraft status` names, or to a new place."
           runbook: "docs/operating/backup-storage.md"
 
+      - alert: TelegraftBackupFolderHeld
+        expr: max by (job) (telegraft_condition{kind="backup_folder_held"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+          kind: backup_folder_held
+        annotations:
+          summary: "The cluster is a copy, and writes no backups to the original's `backups.folder` before its release."
+          description: "If the original no longer runs, run `telegraft machine calls release --machine main`. Otherwise store another folder, or unset the key."
+          runbook: "docs/operating/cluster-settings.md"
+
       - alert: TelegraftBackupFailing
         expr: max by (job) (telegraft_condition{kind="archive_failing"}) > 0 unless on (job) ALERTS{alertname="TelegraftBackupFailing",kind=""}
         for: 15m
@@ -894,8 +905,8 @@ groups:
           severity: warning
           kind: tls_renewal_due
         annotations:
-          summary: "A certificate or a CA in a host's TLS files should be replaced."
-          description: "Replace it, for example with `telegraft certs renew`. The host needs no restart."
+          summary: "A host's certificate or CA should be replaced."
+          description: "Replace its file, for example with `telegraft certs renew`. If it is managed, check the host's clock and log."
           runbook: "docs/operating/tls.md"
 
       - alert: TelegraftCertificateExpiring
@@ -904,8 +915,8 @@ groups:
           severity: error
           kind: tls_expiry_imminent
         annotations:
-          summary: "A certificate or a CA in a host's TLS files is about to expire."
-          description: "Replace it now, for example with `telegraft certs renew`. The host needs no restart."
+          summary: "A host's certificate or CA is about to expire."
+          description: "Replace its file now, for example with `telegraft certs renew`. If it is managed, check the host's clock and log."
           runbook: "docs/operating/tls.md"
 
       - alert: TelegraftCertificateExpiring
@@ -914,9 +925,63 @@ groups:
           severity: critical
           kind: tls_expired
         annotations:
-          summary: "A certificate or a CA in a host's TLS files has expired, so new connections fail."
-          description: "Replace it now, for example with `telegraft certs renew`. The host needs no restart."
+          summary: "A host's certificate or CA has expired, so new connections fail."
+          description: "Replace its file now, for example with `telegraft certs renew`. If it is managed, check the host's clock and log."
           runbook: "docs/operating/tls.md"
+
+      - alert: TelegraftCredentialsNotStored
+        expr: max by (job) (telegraft_condition{kind="credentials_not_stored"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+          kind: credentials_not_stored
+        annotations:
+          summary: "A host cannot store the cluster's current CAs, so their rotation does not end."
+          description: "Make the host's credentials folder writable, and give it the same keys of secrets as the others."
+          runbook: "docs/operating/tls.md#a-host-cannot-store-the-cas"
+
+      - alert: TelegraftCaRotationWaiting
+        expr: max by (job) (telegraft_condition{kind="ca_rotation_waiting"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+          kind: ca_rotation_waiting
+        annotations:
+          summary: "The cluster still trusts an earlier peer CA, because a host may need it."
+          description: "If that host is down, start or remove it. If it is up, `telegraft status` says what keeps it from the current CA."
+          runbook: "docs/operating/tls.md#a-rotation-waits"
+
+      - alert: TelegraftEarlierCaExpiring
+        expr: max by (job) (telegraft_condition{kind="earlier_ca_expiring"}) > 0
+        labels:
+          severity: warning
+          kind: earlier_ca_expiring
+        annotations:
+          summary: "An earlier client CA expires within a year, and applications may still have it."
+          description: "Get the present CA with `telegraft cluster profile`, and give it to all applications and to monitoring."
+          runbook: "docs/operating/tls.md#rotate-a-ca"
+
+      - alert: TelegraftHostNotEnrolled
+        expr: max by (job) (telegraft_condition{kind="host_not_enrolled"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+          kind: host_not_enrolled
+        annotations:
+          summary: "A host has no managed certificates, although its cluster has."
+          description: "Restart the host with `--join` and a token from `telegraft cluster invite`."
+          runbook: "docs/operating/tls.md#a-host-has-not-enrolled"
+
+      - alert: TelegraftRecoveryFileOutdated
+        expr: max by (job) (telegraft_condition{kind="recovery_file_outdated"}) > 0
+        for: 15m
+        labels:
+          severity: error
+          kind: recovery_file_outdated
+        annotations:
+          summary: "The recovery file lacks a key of secrets or has too old a CA, so it cannot restore all of a new backup."
+          description: "Write a new file with `telegraft cluster recovery-file`, and keep it apart from the hosts and the backups."
+          runbook: "docs/operating/backup.md#the-recovery-file"
 
       - alert: TelegraftPlaintextAccepted
         expr: max by (job) (telegraft_condition{kind="plaintext_accepted"}) > 0
@@ -949,7 +1014,7 @@ groups:
         annotations:
           summary: "Hosts differ in a configuration key, so the cluster's behavior depends on which host acts."
           description: "Give all hosts the same value. If you are changing it one host at a time, continue."
-          runbook: "docs/operating/cluster.md"
+          runbook: "docs/operating/configuration.md#keys-that-must-be-equal"
 
       - alert: TelegraftConfigurationConflicts
         expr: max by (job) (telegraft_condition{kind="configuration_conflicts"}) > 0
@@ -960,7 +1025,29 @@ groups:
         annotations:
           summary: "Hosts differ in a configuration key, so requests fail or succeed by chance."
           description: "Give all hosts the same value. If you are changing it one host at a time, continue."
-          runbook: "docs/operating/cluster.md"
+          runbook: "docs/operating/configuration.md#keys-that-must-be-equal"
+
+      - alert: TelegraftConfigurationOverridden
+        expr: max by (job) (telegraft_condition{kind="configuration_overridden"}) > 0
+        for: 1h
+        labels:
+          severity: warning
+          kind: configuration_overridden
+        annotations:
+          summary: "A host uses its own value of a key instead of the one that the cluster stores."
+          description: "Remove the key from the host's own configuration and restart it, or unset the stored key."
+          runbook: "docs/operating/cluster-settings.md"
+
+      - alert: TelegraftConfigurationUnusable
+        expr: max by (job) (telegraft_condition{kind="configuration_unusable"}) > 0
+        for: 5m
+        labels:
+          severity: error
+          kind: configuration_unusable
+        annotations:
+          summary: "A host cannot use a value that the cluster stores, and runs without it."
+          description: "Complete the host's own configuration, or change the value with `telegraft cluster config`."
+          runbook: "docs/operating/cluster-settings.md"
 
       - alert: TelegraftRolloutStopped
         expr: max by (job) (telegraft_condition{kind="rollout_stopped"}) > 0 unless on (job) ALERTS{alertname="TelegraftRolloutStopped",kind=""}
@@ -1081,7 +1168,7 @@ groups:
         annotations:
           summary: "The certificate of a domain is missing or has expired, so browsers refuse to connect."
           description: "Remove the cause for which the order fails. `telegraft status` shows it, and the time of the next order."
-          runbook: "docs/operating/tls.md"
+          runbook: "docs/operating/public-certificates.md"
 
       - alert: TelegraftRenewalFailing
         expr: max by (job) (telegraft_condition{kind="domain_certificate_expiring"}) > 0
@@ -1092,7 +1179,7 @@ groups:
         annotations:
           summary: "The certificate of a domain expires soon, and has not been renewed."
           description: "Remove the cause for which the order fails. `telegraft status` shows it, and the time of the next order."
-          runbook: "docs/operating/tls.md"
+          runbook: "docs/operating/public-certificates.md"
 
       - alert: TelegraftRenewalFailing
         expr: max by (job) (telegraft_condition{kind="domain_certificate_due"}) > 0 unless on (job) ALERTS{alertname="TelegraftRenewalFailing",kind=""}
@@ -1103,7 +1190,7 @@ groups:
         annotations:
           summary: "The certificate of a domain is due for renewal."
           description: "If `telegraft status` shows that an order has failed, remove the cause."
-          runbook: "docs/operating/tls.md"
+          runbook: "docs/operating/public-certificates.md"
 
       - alert: TelegraftRenewalFailing
         expr: max by (job) (telegraft_condition{kind="domain_certificate_unreadable"}) > 0
@@ -1114,7 +1201,7 @@ groups:
         annotations:
           summary: "A host cannot load the newest certificate of a domain."
           description: "Give the host the same `secrets.key_file` as the others."
-          runbook: "docs/operating/tls.md"
+          runbook: "docs/operating/public-certificates.md"
 
       - alert: TelegraftRenewalFailing
         expr: max by (job) (telegraft_condition{kind="certificate_orders_failing"}) > 0 unless on (job) ALERTS{alertname="TelegraftRenewalFailing",kind=""}
@@ -1125,7 +1212,7 @@ groups:
         annotations:
           summary: "A host cannot order certificates. Another host makes the next attempt."
           description: "Check that the host reaches `tls.acme.url`, trusts its certificate, and has the right time."
-          runbook: "docs/operating/tls.md"
+          runbook: "docs/operating/public-certificates.md"
 
       - alert: TelegraftDomainNotCovered
         expr: max by (job) (telegraft_condition{kind="domain_not_covered"}) > 0
@@ -1136,7 +1223,7 @@ groups:
         annotations:
           summary: "A host has no certificate for a project's domain, so browsers refuse to connect."
           description: "Add the domain to `tls.acme.domains`, or its certificate to `tls.public`, on all hosts."
-          runbook: "docs/operating/tls.md"
+          runbook: "docs/operating/public-certificates.md"
 
       - alert: TelegraftAlarmsParked
         expr: max by (job) (telegraft_condition{kind="alarms_parked"}) > 0 unless on (job) ALERTS{alertname="TelegraftAlarmsParked",kind=""}

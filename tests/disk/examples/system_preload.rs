@@ -146,7 +146,7 @@ unsafe extern "C" fn pwrite(fd: c_int, data: *const c_void, bytes: usize, offset
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn malloc(bytes: usize) -> *mut c_void {
+unsafe extern "C" fn malloc(bytes: usize) -> *mut c_void {
     // SAFETY: takes no pointer.
     if lacks_memory(bytes) { ptr::null_mut() } else { unsafe { __libc_malloc(bytes) } }
 }

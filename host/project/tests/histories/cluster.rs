@@ -89,7 +89,7 @@ impl Cluster {
     pub fn observe(&self, project: &str, entries: &[String]) -> ObservedCluster {
         let mut observed = ObservedCluster {
             project: project.into(),
-            level: ClusterFeature::Revisions.level(),
+            level: ClusterFeature::ProjectAccess.level(),
             hosts: 5,
             ..ObservedCluster::default()
         };

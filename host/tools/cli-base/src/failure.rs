@@ -205,14 +205,19 @@ impl Failure {
         Self { kind, message, details }
     }
 
-    /// Prints the failure on stderr, with `as_json` as JSON, and returns the exit code.
+    /// Prints the failure, and returns the exit code.
     pub fn report(&self, as_json: bool) -> ExitCode {
+        self.print(as_json);
+        ExitCode::from(self.kind.exit_code())
+    }
+
+    /// Prints the failure on stderr, with `as_json` as JSON.
+    pub fn print(&self, as_json: bool) {
         if as_json && !self.details.is_reported {
             stderr_line(json!({ "error": self.details.to_json() }));
         } else if !self.message.is_empty() {
             stderr_line(format_args!("error: {}", self.message));
         }
-        ExitCode::from(self.kind.exit_code())
     }
 }
 

@@ -74,7 +74,7 @@ stirring! {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn close(fd: c_int) -> c_int {
+unsafe extern "C" fn close(fd: c_int) -> c_int {
     if peer(fd).is_some() {
         stir(fd);
     }

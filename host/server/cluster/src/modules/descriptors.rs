@@ -187,6 +187,7 @@ mod tests {
                 "telegraft.v1.Calls",
                 "telegraft.v1.Projects",
                 "telegraft.v1.Configuration",
+                "telegraft.v1.Authorities",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",

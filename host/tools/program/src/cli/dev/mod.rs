@@ -264,7 +264,7 @@ fn continue_if_watched<T>(result: Result<T, Failure>, watch: bool, output: Outpu
     match result {
         Ok(value) => Ok(Some(value)),
         Err(failure) if watch && is_worth_watching(&failure) => {
-            failure.report(output.json);
+            failure.print(output.json);
             Ok(None)
         }
         Err(failure) => Err(failure),

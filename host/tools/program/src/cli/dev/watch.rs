@@ -137,7 +137,7 @@ pub async fn prune(connection: &Connection, name: String, output: Output) {
     };
     if let Err(failure) = prune_modules(connection, prune).await {
         // Report the failure only: the next change removes the older modules.
-        failure.report(output.json);
+        failure.print(output.json);
     }
 }
 
