@@ -283,9 +283,10 @@ audit: setup-advisories setup-audit ## Check Cargo.lock against RustSec's adviso
 
 ##@ Generate
 
+# One test at a time, because one of them reads the alert rules that another writes.
 .PHONY: reference
 reference: ## Write docs/reference from the program's commands, settings and metrics
-	UPDATE_GOLDENFILES=1 $(MAKE) test IN=cluster ONLY=::reference::
+	UPDATE_GOLDENFILES=1 $(MAKE) test IN=cluster ONLY=::reference:: JOBS=1
 
 .PHONY: console
 console: setup-node ## Bundle console/ into console/dist, which is committed and built into the host (needs Node.js)

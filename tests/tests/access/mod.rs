@@ -84,6 +84,9 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
             Code::Ok
         } else if is_among(&without_default) {
             Code::InvalidArgument
+        } else if path.ends_with("Authorities/Profile") {
+            // Every caller with a role may ask for the addresses and the CA, but this cluster has no managed CA.
+            Code::FailedPrecondition
         } else {
             Code::PermissionDenied
         };
