@@ -164,8 +164,10 @@ async fn every_command_of_the_help_has_a_man_page() -> Result<()> {
         ensure!(pages.join(format!("telegraft-{command}.1")).is_file(), "{command} has no page");
     }
     let init = fs::read_to_string(pages.join("telegraft-cluster-init.1"))?;
-    for part in [r"\-\-once", ".SH EXAMPLE\n.nf\n  telegraft serve", r"\fBtelegraft\-cluster\fR(1)"] {
+    for part in [r"\-\-once", ".nf\n  telegraft serve", r"\fBtelegraft\-cluster\fR(1)"] {
         ensure!(init.contains(part), "no {part:?} in {init}");
     }
+    let invite = fs::read_to_string(pages.join("telegraft-cluster-invite.1"))?;
+    ensure!(invite.contains(".SH EXAMPLES\n.nf\n  telegraft cluster invite"), "{invite}");
     Ok(())
 }

@@ -37,9 +37,9 @@ impl FromStr for Digest {
             return Err(BadDigest);
         }
         let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(text.chunks_exact(2)) {
-            let nibble = |i: usize| pair.get(i).and_then(|c| char::from(*c).to_digit(16)).ok_or(BadDigest);
-            *byte = u8::try_from(nibble(0)? << 4 | nibble(1)?).map_err(|_| BadDigest)?;
+        let nibble = |digit: &u8| char::from(*digit).to_digit(16).ok_or(BadDigest);
+        for (byte, [high, low]) in bytes.iter_mut().zip(text.as_chunks().0) {
+            *byte = u8::try_from(nibble(high)? << 4 | nibble(low)?).map_err(|_| BadDigest)?;
         }
         Ok(Digest(bytes))
     }

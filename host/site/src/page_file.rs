@@ -69,8 +69,9 @@ impl File {
         let mut headers = HeaderMap::new();
         // A client whose `If-Match` names the uncompressed file may get the same file compressed.
         let is_expected = passes_if_match(&request.headers, &tag) || passes_if_match(&request.headers, &plain_tag);
-        let mut set =
-            |name: HeaderName, value: &str| headers.extend(HeaderValue::try_from(value).map(|value| (name, value)));
+        let mut set = |name: HeaderName, value: &str| {
+            headers.extend(HeaderValue::from_bytes(value.as_bytes()).map(|value| (name, value)))
+        };
         // A cache asks again each time, so a deployment shows at once.
         set(header::CACHE_CONTROL, "no-cache");
         set(header::VARY, "accept-encoding");

@@ -306,7 +306,7 @@ pub fn response(
             .ok_or_else(invalid)?;
         response
             .headers_mut()
-            .try_insert(name, HeaderValue::try_from(value).map_err(|_| invalid())?)
+            .try_insert(name, HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid())?)
             .map_err(|_| invalid())?;
     }
     if matches!(response.status().as_u16(), 204 | 304) {
@@ -323,6 +323,16 @@ mod tests {
         let http_method = "POST".to_owned();
         let method = "a.v1.A/Hook".to_owned();
         v1::Route { http_method, path: path.into(), machine: machine.into(), method, ..v1::Route::default() }
+    }
+
+    #[test]
+    fn a_header_of_a_response_may_have_any_letters_but_no_line_break() {
+        let with_location = |value: &str| {
+            let headers = [("location".to_owned(), value.to_owned())].into();
+            response(RouteResponse { headers, ..RouteResponse::default() })
+        };
+        assert_eq!(with_location("/büro").unwrap().headers()["location"].as_bytes(), "/büro".as_bytes());
+        assert!(with_location("/a\r\nset-cookie: b").is_err());
     }
 
     fn check(routes: &[v1::Route]) -> Result<Vec<Route>, (usize, String)> {

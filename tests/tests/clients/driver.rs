@@ -176,6 +176,7 @@ async fn call_in_rust(mut client: Client, subscriptions: &Subscriptions, call: &
 }
 
 /// Subscribes, and starts a task that answers with the next updates. Returns the first position.
+#[expect(clippy::result_large_err, reason = "it is the error of the client library")]
 async fn subscribe(
     client: Client,
     call: &Value,

@@ -87,7 +87,7 @@ impl Call {
         let host = named.map_or_else(|| to.to_string(), |place| self.headers.remove(place).1);
         let mut request = Request::builder().method(self.method);
         for (name, value) in self.headers {
-            request = request.header(name, value);
+            request = request.header(name, value.as_bytes());
         }
         let stream = TokioIo::new(TcpStream::connect(to).await?);
         let body = Full::new(self.body);

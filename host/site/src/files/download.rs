@@ -35,7 +35,7 @@ impl FileDownload<'_> {
         let size = self.size;
         let mut response = Response::new(0..0);
         let mut set = |name: HeaderName, value: &str| {
-            response.headers_mut().extend(HeaderValue::try_from(value).map(|value| (name, value)));
+            response.headers_mut().extend(HeaderValue::from_bytes(value.as_bytes()).map(|value| (name, value)));
         };
         set(header::ETAG, &tag);
         set(

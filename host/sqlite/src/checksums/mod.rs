@@ -71,7 +71,7 @@ fn page_checksum(number: u64, content: &[u8]) -> [u8; CHECKSUM_BYTES] {
 
 /// Gives each page of a whole database the checksum that fits its bytes. For tests of what else is checked.
 pub fn seal(database: &mut [u8]) {
-    for (page, number) in database.chunks_exact_mut(PAGE_BYTES).zip(1..) {
+    for (page, number) in database.as_chunks_mut::<PAGE_BYTES>().0.iter_mut().zip(1..) {
         seal_page(number, page);
     }
 }

@@ -71,6 +71,7 @@ pub fn connect_for_attempts(stage: &Stage, host: u8, timeout: Duration) -> Resul
     Ok(Client::new([address(host)], options)?.with_expiry(SESSION_ENTRIES / 2))
 }
 
+#[expect(clippy::result_large_err, reason = "it is the error of the client library")]
 async fn get(client: &Client) -> Result<Content, Error> {
     match client.read::<GetReply>("kv.v1.Kv/Get", &GetRequest { key: KEY.to_owned() }).await {
         Ok(reply) => Ok(content(&reply)),

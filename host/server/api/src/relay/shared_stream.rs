@@ -91,6 +91,7 @@ pub async fn is_candidate(path: &str, body: &Recording) -> Result<bool, Status> 
 
 /// Like [`write()`], for a client's undecoded request for the machine `name` that [may be](is_candidate) a write.
 /// Returns the request as the error if it has to be forwarded as a gRPC call of its own.
+#[expect(clippy::result_large_err, reason = "the request is handed back, and a box would cost an allocation")]
 pub async fn answer(machines: &Machines, to: &PeerState, name: &str, request: Request) -> Result<Response, Request> {
     let (mut head, body) = request.into_parts();
     let mut bare = Request::new(body);

@@ -31,7 +31,10 @@ pub fn renewal_condition(store: &Store, domain: &str, record: &Record) -> Option
         }
         Some(certificate) => format!("is due for renewal, and expires at {}", format_time(certificate.expires_s)),
     };
-    let message = format!("the certificate of {domain} {fact}: {} (docs/operating/public-certificates.md)", outlook(store, record));
+    let message = format!(
+        "the certificate of {domain} {fact}: {} (docs/operating/public-certificates.md)",
+        outlook(store, record)
+    );
     // A cluster that was created a moment ago serves nobody yet, so a script's `status` after `cluster init` succeeds.
     let can_wait = has_valid_file(&store.host, domain) || store.delays_first_order(&store.host.directory.current());
     let kind = if can_wait { &DOMAIN_CERTIFICATE_DUE } else { urgency(record, now_s) };

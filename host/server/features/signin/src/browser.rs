@@ -142,7 +142,7 @@ pub(crate) fn json(body: &Value) -> Response<Bytes> {
 /// Sends the browser to a [`return_path`].
 pub(crate) fn redirect(path: &str) -> Response<Bytes> {
     let mut response = response(StatusCode::SEE_OTHER, "text/plain", String::new());
-    response.headers_mut().extend(HeaderValue::try_from(path).map(|path| (header::LOCATION, path)));
+    response.headers_mut().extend(HeaderValue::from_bytes(path.as_bytes()).map(|path| (header::LOCATION, path)));
     response
 }
 

@@ -275,7 +275,7 @@ fn json_request(url: &Url, authorization: Option<&str>, form: Option<String>) ->
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
     if let Some(text) = authorization {
-        let mut value = HeaderValue::try_from(text)?;
+        let mut value = HeaderValue::from_bytes(text.as_bytes())?;
         value.set_sensitive(true);
         headers.insert(header::AUTHORIZATION, value);
     }

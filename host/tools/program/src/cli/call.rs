@@ -195,7 +195,7 @@ impl FromStr for Hex {
         if !digits.len().is_multiple_of(2) {
             return Err("must be an even number of hexadecimal digits".to_owned());
         }
-        Ok(Self(digits.chunks_exact(2).map(|pair| pair.iter().fold(0, |byte, digit| byte << 4 | digit)).collect()))
+        Ok(Self(digits.as_chunks().0.iter().map(|[high, low]| high << 4 | low).collect()))
     }
 }
 

@@ -109,7 +109,7 @@ impl SocketRequests {
         request.headers_mut().clone_from(&self.inherited);
         for SocketHeader { name, value } in headers {
             let name = HeaderName::try_from(name).ok()?;
-            let value = HeaderValue::try_from(value).ok()?;
+            let value = HeaderValue::from_bytes(value.as_bytes()).ok()?;
             if !self.inherited.contains_key(&name) {
                 request.headers_mut().try_append(name, value).ok()?;
             }
