@@ -14,7 +14,10 @@ use telegraft_site::{
     visitors,
 };
 
-use crate::text::{counted, printable, short_digest};
+use crate::{
+    identities::removed_providers,
+    text::{counted, printable, short_digest},
+};
 
 /// What was added, changed and removed, one line each, as far as both revisions know it.
 #[must_use]
@@ -252,6 +255,9 @@ pub(crate) fn serving_differences(was: &Deployment, is: &Deployment) -> Vec<Stri
     if was.sign_in != is.sign_in {
         lines.extend(describe_sign_in(is.sign_in.as_ref()));
     }
+    for old in removed_providers(was, is) {
+        lines.push(format!("the provider {} is REMOVED, whose users have ids from {}", old.name, issuer_of_ids(old)));
+    }
     if was.visitors != is.visitors {
         lines.extend(describe_visitors(is.visitors.as_ref()));
     }
@@ -269,6 +275,8 @@ pub(crate) fn serving_differences(was: &Deployment, is: &Deployment) -> Vec<Stri
             "signed"
         } else if *public {
             "PUBLIC"
+        } else if is.sign_in.is_some() {
+            "needs a sign-in or a token"
         } else {
             "needs a token"
         };
@@ -284,7 +292,7 @@ pub(crate) fn serving_differences(was: &Deployment, is: &Deployment) -> Vec<Stri
 
 #[cfg(test)]
 mod tests {
-    use telegraft_proto::v1::{UploadMethod, revision::Kind};
+    use telegraft_proto::v1::{SignInProvider, UploadMethod, revision::Kind};
 
     use super::*;
 
@@ -357,5 +365,27 @@ mod tests {
         let recorded = revision(Kind::Recorded, None);
         assert_eq!(differences(&whole, &revision(Kind::Deployment, None)), ["team/*: the quota is removed"]);
         assert!(differences(&whole, &recorded).is_empty() && differences(&recorded, &whole).is_empty());
+    }
+
+    #[test]
+    fn a_plan_names_a_provider_that_is_removed_but_not_one_that_is_renamed() {
+        let with_provider = |name: &str| {
+            let provider = SignInProvider { name: name.into(), issuer: "a".into(), ..SignInProvider::default() };
+            let rules = SignInRules { providers: vec![provider], ..SignInRules::default() };
+            Deployment { sign_in: Some(rules), ..Deployment::default() }
+        };
+        let without_providers = Deployment { sign_in: Some(SignInRules::default()), ..Deployment::default() };
+        let plan = |wanted: &Deployment| serving_differences(&with_provider("work"), wanted).concat();
+        assert!(plan(&without_providers).contains("the provider work is REMOVED, whose users have ids from a"));
+        assert!(!plan(&with_provider("staff")).contains("REMOVED"));
+    }
+
+    #[test]
+    fn a_sign_in_can_stand_for_the_token_of_a_route() {
+        let closed = Deployment { routes: vec![Route::default()], ..Deployment::default() };
+        let for_users = Deployment { sign_in: Some(SignInRules::default()), ..closed.clone() };
+        let plan = |wanted: &Deployment| serving_differences(&Deployment::default(), wanted).concat();
+        assert!(plan(&closed).contains("(needs a token)"));
+        assert!(plan(&for_users).contains("(needs a sign-in or a token)"));
     }
 }

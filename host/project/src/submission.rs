@@ -9,7 +9,7 @@ use telegraft_site::{files::describe_place, visitors::open_methods};
 
 use crate::{
     differences::{hash_key_of, newly_allowed, newly_former, newly_granted},
-    history::{deployment, is_canceled, owed_machines, revision_state},
+    history::{deployment, is_canceled, owed_machines, revision_state, rollback_target},
     observed::ObservedCluster,
     plan::{Plan, drift, first_plan, overwrite_advice},
     steps::{Change, Step},
@@ -43,6 +43,7 @@ pub fn plan_submission(
     revision.spared.clone_from(&plan.spared);
     values.retain(|value| plan.steps.iter().any(|step| step_needs_value(step, value)));
     if revision.kind() == Kind::Rollback {
+        plan.notes.extend(skipped_revision_note(revision.origin, history));
         plan.notes.extend(rollback_notes(revision.origin, history, observed));
         plan.notes.extend(kept_storage_note(&revision, history));
         plan.notes.extend(reopening_notes(&revision, observed));
@@ -236,6 +237,21 @@ fn kept_storage_note(rollback: &Revision, history: &[Revision]) -> Option<String
     })
 }
 
+/// The note of a rollback to revision `number` that goes further back than its author may expect, because the last
+/// revision has changed nothing that a rollback undoes.
+fn skipped_revision_note(number: u64, history: &[Revision]) -> Option<String> {
+    let mut done = history.iter().filter(|one| one.number > number && revision_state(one) == State::Done);
+    let skipped = done.next()?;
+    let previous = done.next()?;
+    (number == rollback_target(history) && deployment(skipped) == deployment(previous)).then(|| {
+        format!(
+            "the rollback SKIPS revision {0}, which changed no module, route, sign-in or page, and returns to those of \
+             revision {number}. To undo only revision {0}, run `telegraft deploy --revision {1}`",
+            skipped.number, previous.number
+        )
+    })
+}
+
 /// The notes about what still differs from a revision after a rollback to it.
 fn rollback_notes(number: u64, history: &[Revision], observed: &ObservedCluster) -> Vec<String> {
     let mut notes =
@@ -252,4 +268,26 @@ fn rollback_notes(number: u64, history: &[Revision], observed: &ObservedCluster)
     };
     notes.extend(steps.into_iter().map(note));
     notes
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::v1::{Deployment, RevisionProgress};
+
+    use super::*;
+
+    fn done(number: u64, before: u64, page: &str) -> Revision {
+        let deployment = Some(Deployment { page: page.to_owned(), ..Deployment::default() });
+        let manifest = Some(Manifest { deployment, ..Manifest::default() });
+        let progress = Some(RevisionProgress { state: State::Done.into(), ..RevisionProgress::default() });
+        Revision { number, before, manifest, progress, ..Revision::default() }
+    }
+
+    #[test]
+    fn a_rollback_names_the_revision_that_it_skips() {
+        let history = [done(17, 15, "new"), done(16, 15, "new"), done(15, 0, "old")];
+        let note = skipped_revision_note(15, &history).unwrap();
+        assert!(note.contains("SKIPS revision 17") && note.contains("--revision 16`"), "{note}");
+        assert_eq!(skipped_revision_note(15, &history[1..]), None);
+    }
 }

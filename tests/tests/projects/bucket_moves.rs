@@ -72,7 +72,9 @@ async fn no_move_and_no_rollback_leads_links_to_a_bucket_that_cannot_serve_them(
     papers.serves(&late, "late").await?;
 
     // The cluster still has the first server's key, and does not take the second one's for it.
-    refused(&papers.deploy_with_key(SECOND_KEY, "--revision 1").await?, &["first copy all files"])?;
+    let incomplete = papers.deploy_with_key(SECOND_KEY, "--revision 1").await?;
+    refused(&incomplete, &["first copy all files"])?;
+    assert!(!incomplete.stderr.contains("--skip-probes"), "{incomplete:?}");
     copy_objects(&second, &papers.server)?;
     succeeded(&papers.deploy_with_key(SECOND_KEY, "--revision 1").await?, "is deployed")?;
     second.rules().outage = Some(Outage::Down);
@@ -99,7 +101,9 @@ async fn a_key_is_replaced_only_on_request_and_only_a_changed_bucket_is_tried() 
 
     papers.edit("secrets.bucket = {", "secrets.bucket = { variable = \"BUCKET_KEY\",")?;
     succeeded(&papers.deploy_with_key("a-wrong-key", "").await?, "has another value in the cluster, and keeps it")?;
-    refused(&papers.deploy_with_key("a-wrong-key", "--replace-credentials").await?, &["files cannot be served"])?;
+    let replacement = papers.deploy_with_key("a-wrong-key", "--replace-credentials").await?;
+    refused(&replacement, &["files cannot be served", "correct the value of the variable"])?;
+    assert!(!replacement.stderr.contains("add --replace-credentials"), "{replacement:?}");
     papers.serves(&file, "paper").await?;
     papers.server.set_secret(SECOND_KEY);
     succeeded(&papers.deploy_with_key(SECOND_KEY, "--replace-credentials").await?, "replace the key of the bucket")?;

@@ -192,6 +192,22 @@ fn probable_mistakes_are_accepted_with_a_warning() {
 }
 
 #[test]
+fn a_member_who_cannot_sign_in_is_accepted_with_a_warning() {
+    let warnings = |allowed: &str, member: &str| {
+        let sign_in = SIGN_IN.replace("*@A.test", allowed);
+        let more = format!("{sign_in}groups.staff = {{ grants = ['read@shop'], addresses = ['{member}'] }}");
+        file(&more, None).unwrap().warnings()
+    };
+    for [allowed, member] in [["*@A.test", "ada@a.test"], ["ada@a.test", "*@a.test"], ["*", "ada@b.test"]] {
+        assert!(warnings(allowed, member).is_empty(), "{allowed} {member}");
+    }
+    for [allowed, member] in [["*@a.test", "ada@b.test"], ["*@a.test", "*@b.test"], ["bob@a.test", "ada@a.test"]] {
+        let [warning] = &warnings(allowed, member)[..] else { panic!("{member} needs one warning") };
+        assert!(warning.why.contains(member) && warning.why.contains("cannot sign in"), "{warning}");
+    }
+}
+
+#[test]
 fn a_mistake_is_shown_at_its_own_line_and_with_its_value() {
     let files = "[files]\nallow.shop = 'MayUpload'\nfolder = 'uploads'\nquota = '5 GB'\n";
     let error = file(files, None).err().unwrap();

@@ -4,7 +4,7 @@
 use toml::{Spanned, Value};
 
 use super::{
-    keys::{Files, Provider},
+    keys::{Files, Group, Provider},
     project::{FileError, ProjectFile},
 };
 
@@ -29,6 +29,12 @@ impl ProjectFile {
                 let why = format!("the group {name}: {entry:?} matches nobody. Write only the address");
                 warnings.push(self.error(name.span(), why));
             }
+            for entry in group.addresses.iter().filter(|entry| !has_stray_punctuation(entry)) {
+                if self.is_never_allowed(group, entry) {
+                    let why = format!("the group {name}: {entry:?} cannot sign in. Add it to its provider's `allow`");
+                    warnings.push(self.error(name.span(), why));
+                }
+            }
         }
         for machines in self.machines.values() {
             let secrets = machines.secrets.iter().map(|(name, secret)| (name, "variable", &secret.variable));
@@ -46,6 +52,18 @@ impl ProjectFile {
             warnings.extend(why.map(|why| self.error(files.span(), format!("[files]: {why}"))));
         }
         warnings
+    }
+
+    /// Whether no provider of a group lets in anybody whom this `entry` of its addresses matches.
+    fn is_never_allowed(&self, group: &Group, entry: &str) -> bool {
+        let mut allowed: Vec<&String> = Vec::new();
+        for (name, provider) in self.sign_in.iter().flat_map(|sign_in| &sign_in.providers) {
+            if group.provider.is_empty() || *name.get_ref() == group.provider {
+                allowed.extend(&provider.allow);
+            }
+        }
+        // Test users need no provider, and a file may have its providers only in some environments.
+        !self.is_for_dev && !allowed.is_empty() && !allowed.iter().any(|pattern| have_common_address(pattern, entry))
     }
 
     /// Warns of values in `[files]` that are valid, but whose unit is probably a mistake: a small size without a unit,
@@ -95,6 +113,14 @@ fn provider_warnings(provider: &Provider) -> Vec<String> {
     }
     warnings.extend(variable_warning("secret_variable", provider.secret_variable.as_deref()));
     warnings
+}
+
+/// Whether some address matches both of these addresses or patterns.
+fn have_common_address(one: &str, other: &str) -> bool {
+    let one = one.to_ascii_lowercase();
+    let other = other.to_ascii_lowercase();
+    let covers = |wide: &str, narrow: &str| wide.strip_prefix('*').is_some_and(|suffix| narrow.ends_with(suffix));
+    one == other || covers(&one, &other) || covers(&other, &one)
 }
 
 /// Whether an address has what comes along when it is copied from a list, a link or a sentence.

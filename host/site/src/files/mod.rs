@@ -2,7 +2,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `storage` | which `[files]` of a project are valid |
+//! | `storage` | which `[files]` of a project are valid, and why a new storage is not |
 //! | `offer` | what an upload says of its file, and the type that its bytes show |
 //! | `link` | the form of a link |
 //! | `download` | the head of a download, and that no file runs in a browser |
@@ -18,5 +18,5 @@ pub use self::{
     download::FileDownload,
     link::{FileId, Link, PATH},
     offer::{UploadRequest, detect_type},
-    storage::{check, describe_place, is_name},
+    storage::{MissingFile, check, describe_place, is_name},
 };

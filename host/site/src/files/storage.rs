@@ -1,11 +1,30 @@
 //! The rules for where a project keeps its files. Hosts build paths and URLs from these values.
 
+use std::{error::Error, fmt};
+
 use telegraft_proto::v1::FileStorage;
 
 /// Maximum size of a file, in GiB. S3 takes 10,000 parts.
 const SIZE_GIB_MAX: u64 = 32;
 /// The range of the times, in milliseconds: from a second to ten years.
 const TIMES_MS: std::ops::RangeInclusive<u64> = 1_000..=3_653 * 86_400_000;
+
+/// A new storage lacks a file of the served one, so links to that file would break.
+#[derive(Debug)]
+pub struct MissingFile {
+    /// The name of its object.
+    pub name: String,
+    /// The served storage, as [`describe_place`] has it.
+    pub served_place: String,
+}
+
+impl fmt::Display for MissingFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it lacks {}: first copy all files from {}", self.name, self.served_place)
+    }
+}
+
+impl Error for MissingFile {}
 
 /// Whether a text is safe as one part of a path or a URL.
 #[must_use]

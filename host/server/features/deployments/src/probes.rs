@@ -8,7 +8,10 @@ use telegraft_directory::Rules;
 use telegraft_ports::{chain, truncate_text};
 use telegraft_proto::v1::{Project, SignInProvider};
 use telegraft_server_outside::keys::Keys;
-use telegraft_site::{credentials::Credential, files::describe_place};
+use telegraft_site::{
+    credentials::Credential,
+    files::{MissingFile, describe_place},
+};
 use tokio::time::timeout;
 
 use crate::credentials;
@@ -75,6 +78,7 @@ pub(crate) struct Probes<'a> {
     pub served: ProjectSetup<'a>,
     pub wanted: ProjectSetup<'a>,
     pub is_dry_run: bool,
+    pub replaces_credentials: bool,
     pub report_progress: &'a (dyn Fn(String) + Sync),
 }
 
@@ -90,7 +94,8 @@ impl Probes<'_> {
                 continue;
             }
             (self.report_progress)(format!("trying the provider {}", provider.name));
-            if let Some(why) = failure_of(self.prober.try_provider(provider, access.secret, domain)).await {
+            if let Some(error) = failure_of(self.prober.try_provider(provider, access.secret, domain)).await {
+                let why = one_line(&error);
                 obstacles.push(format!("sign-ins with {} ({}) would fail: {why}", provider.name, provider.issuer));
             }
         }
@@ -99,25 +104,33 @@ impl Probes<'_> {
         {
             (self.report_progress)(format!("trying {}", access.server));
             let probe = self.prober.try_storage(self.served.project, self.wanted, !self.is_dry_run);
-            if let Some(why) = failure_of(probe).await {
-                obstacles.push(format!("files cannot be served from {}: {why}", access.server));
+            if let Some(error) = failure_of(probe).await {
+                obstacles.push(format!("files cannot be served from {}: {}", access.server, one_line(&error)));
+                // The storage works, and skipping its probe would break links. So there is no further advice.
+                if error.is::<MissingFile>() {
+                    return obstacles;
+                }
             }
         }
         if !obstacles.is_empty() {
-            obstacles.push(
-                "if a server is only down for a while, add --skip-probes. If the cluster has an outdated key or secret \
-                 for it, set the variable, and add --replace-credentials"
-                    .to_owned(),
-            );
+            let credential_advice = if self.replaces_credentials {
+                "If it refuses the new key or secret, correct the value of the variable"
+            } else {
+                "If the cluster has an outdated key or secret for it, set the variable, and add --replace-credentials"
+            };
+            obstacles.push(format!("if a server is only down for a while, add --skip-probes. {credential_advice}"));
         }
         obstacles
     }
 }
 
-/// Why a probe has failed, in one line; `None` if it has succeeded.
-async fn failure_of(probe: impl Future<Output = Result<()>>) -> Option<String> {
+/// Why a probe has failed; `None` if it has succeeded.
+async fn failure_of(probe: impl Future<Output = Result<()>>) -> Option<anyhow::Error> {
     let outcome = timeout(PROBE_TIMEOUT, probe).await.ok();
     let outcome = outcome.with_context(|| format!("the probe has not ended within {PROBE_TIMEOUT:?}"));
-    let error = outcome.and_then(|outcome| outcome).err()?;
-    Some(truncate_text(&chain(&*error), REASON_BYTES_MAX).replace(char::is_control, " "))
+    outcome.and_then(|outcome| outcome).err()
+}
+
+fn one_line(error: &anyhow::Error) -> String {
+    truncate_text(&chain(&**error), REASON_BYTES_MAX).replace(char::is_control, " ")
 }

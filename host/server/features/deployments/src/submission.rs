@@ -175,7 +175,7 @@ impl Submission<'_> {
         let PlannedRevision { plan, revision, .. } = &mut derived;
         let rehearsal = Rehearsal { keys: &keys, declarations, state };
         let slow_checks = async {
-            let credentials = Box::pin(self.check_sign_in_and_files(request, plan, rehearsal)).await?;
+            let credentials = Box::pin(self.check_sign_in_and_files(request, history, plan, rehearsal)).await?;
             api.run_trials(plan, self.report_progress).await.map_err(|status| refusals::from_status(&status))?;
             Ok::<_, Refusal>(credentials)
         };
@@ -193,6 +193,7 @@ impl Submission<'_> {
     async fn check_sign_in_and_files(
         &self,
         request: &DeployProject,
+        history: &[Revision],
         plan: &mut Plan,
         rehearsal: Rehearsal<'_>,
     ) -> Result<Vec<CredentialChange>, Refusal> {
@@ -207,7 +208,7 @@ impl Submission<'_> {
         let directory = host.confirmations.recent().await?;
         let served = &directory.project(&request.project).unwrap_or_default();
         if !request.allow_new_identities && !request.for_dev {
-            plan.obstacles.extend(identity_obstacle(served.current.as_ref(), wanted.current.as_ref()));
+            plan.obstacles.extend(identity_obstacle(served.current.as_ref(), history, wanted.current.as_ref()));
         }
         let mut changes = Vec::new();
         if let Some(declarations) = &declarations {
@@ -232,6 +233,7 @@ impl Submission<'_> {
                 served: ProjectSetup { project: served, rules: &directory.rules },
                 wanted: ProjectSetup { project: wanted, rules: &rules },
                 is_dry_run: request.dry_run,
+                replaces_credentials: request.replace_credentials,
                 report_progress: self.report_progress,
             };
             plan.obstacles.extend(probes.run().await);

@@ -1,12 +1,12 @@
 //! Tries the storage of a deployment that has not begun: whether it takes the project's key, and whether it has the
 //! files that links now lead to. The files are a sample, because a complete listing can take hours.
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use telegraft_directory::Rules;
 use telegraft_object_store::{Location, streams};
 use telegraft_proto::v1::Project;
 use telegraft_server_member::host::state::HostState;
-use telegraft_site::files::{FileId, describe_place};
+use telegraft_site::files::{FileId, MissingFile, describe_place};
 
 use crate::{
     state::Files,
@@ -60,11 +60,8 @@ impl StorageProbe<'_> {
             let is_sampled = |name: String| sampled.ids.contains(&name).then_some(name);
             let copied = list_names(&wanted.within(&sampled.origin), sampled.ids.len(), is_sampled).await?;
             if let Some(missing) = sampled.ids.iter().find(|id| !copied.contains(id)) {
-                bail!(
-                    "it lacks {}/{}/{missing}: first copy all files from {served_place}",
-                    self.wanted.name,
-                    sampled.origin
-                );
+                let name = format!("{}/{}/{missing}", self.wanted.name, sampled.origin);
+                return Err(MissingFile { name, served_place }.into());
             }
         }
         Ok(())
