@@ -39,7 +39,11 @@ const CONSISTENCY: &str = "telegraft-consistency";
 fn start_caddy(folder: &TempDir, listen: SocketAddr, host: Addresses) -> Result<Process> {
     let page = include_str!("../../../docs/operating/proxies.md");
     let documented = page.split("```").find_map(|part| part.strip_prefix("caddyfile\n")).context("no setup")?;
-    let setup = documented
+    // These hosts have no TLS, so the setup is changed as the page says.
+    let lines: Vec<&str> = documented.lines().filter(|line| !line.trim_start().starts_with("tls")).collect();
+    let setup = lines
+        .join("\n")
+        .replace("versions 2", "versions h2c 2")
         .replace("shop.example.org {", &format!("http://:{} {{\nbind {}", listen.port(), listen.ip()))
         .replace(":7400", &format!(":{}", host.client.port()))
         .replace("health_port 7402", &format!("health_port {}", host.http.port()))

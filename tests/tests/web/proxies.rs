@@ -180,9 +180,12 @@ async fn calls_errors_and_subscriptions_pass_through_nginx_with_its_defaults() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_setup_also_passes_large_requests() -> Result<()> {
     let page = include_str!("../../../docs/operating/proxies.md");
-    let setup = page.split("```").find_map(|part| part.strip_prefix("nginx\n")).context("no setup")?;
+    let documented = page.split("```").find_map(|part| part.strip_prefix("nginx\n")).context("no setup")?;
+    // This host has no TLS, so the setup is changed as the page says.
+    let lines: Vec<&str> = documented.lines().filter(|line| !line.contains("_ssl_")).collect();
+    let setup = lines.join("\n").replace("grpcs://", "grpc://").replace("https://", "http://");
     let (cluster, host) = one_host(BEACON, "").await?;
-    let nginx = Nginx::start(setup, host).await?;
+    let nginx = Nginx::start(&setup, host).await?;
     check_calls_and_subscriptions(&nginx).await?;
     super::socket::check_calls_and_live_reads(nginx.http).await?;
 
