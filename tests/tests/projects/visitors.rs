@@ -207,7 +207,11 @@ struct Studio {
 
 impl Studio {
     async fn start(host_count: u64) -> Result<Self> {
-        let desk = Desk::start_with(host_count, "[web]\ntrusted_proxies = [\"127.0.0.0/8\"]").await?;
+        Self::start_with(host_count, "[web]\ntrusted_proxies = [\"127.0.0.0/8\"]").await
+    }
+
+    async fn start_with(host_count: u64, settings: &str) -> Result<Self> {
+        let desk = Desk::start_with(host_count, settings).await?;
         fs::write(desk.0.file("board.wasm"), BOARD)?;
         let mut hosts = Vec::new();
         for id in 1..=host_count {
@@ -398,6 +402,32 @@ async fn each_address_behind_a_proxy_has_its_own_limit() -> Result<()> {
     ensure!(visitor.roles(from("2001:db8:0:1::1")).await?.is_some());
     let token = studio.token(user("ada@home.test")).await?;
     ensure!(Caller { token: &token, ..visitor }.roles(from("2001:db8::1")).await?.is_some());
+    ensure!(!studio.desk.run("status").await?.to_string().contains("proxy_untrusted"));
+    studio.desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_warns_when_visitors_share_the_limit_of_an_untrusted_proxy() -> Result<()> {
+    let studio = Studio::start_with(1, "").await?;
+    let visitor = studio.visitor();
+    // An open live read uses up the limit, however long the test takes.
+    let mut open_read = visitor.begin(live(&["Look"])).await?;
+    ensure!(roles_of(&mut open_read).await?.is_some());
+    studio.deploy(&PROJECT.replace("[visitors]", "[visitors]\ncalls_per_minute = 1")).await?;
+    until("the lower limit", PATIENCE, async || {
+        ensure!(visitor.begin(connect("Post")).await?.status() == 429);
+        Ok(())
+    })
+    .await?;
+    ensure!(!studio.desk.run("status").await?.to_string().contains("proxy_untrusted"));
+
+    until("the warning", PATIENCE, async || {
+        ensure!(visitor.begin(connect("Post").with("x-forwarded-for", "192.0.2.7")).await?.status() == 429);
+        let status = studio.desk.run("status").await?.to_string();
+        ensure!(status.contains("proxy_untrusted") && status.contains("the limit of 127."), "{status}");
+        Ok(())
+    })
+    .await?;
     studio.desk.0.cluster.passed()
 }
 

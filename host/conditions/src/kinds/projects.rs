@@ -11,6 +11,7 @@ pub const KINDS: &[&Kind] = &[
     &REVISION_FAILED,
     &REVISION_INCOMPLETE,
     &SIGN_IN_UNUSABLE,
+    &PROXY_UNTRUSTED,
     &FILE_STORAGE_UNUSABLE,
     &FILE_TRANSFERS_FAILING,
     &FILE_TRANSFER_FAILED,
@@ -74,6 +75,18 @@ pub const SIGN_IN_UNUSABLE: Kind = Kind {
     action: "Give all hosts the same `secrets.key_file`, and deploy the project with the secret of its provider.",
     runbook: "docs/modules/sign-in.md",
     alert_after: Duration::from_mins(2),
+};
+
+/// A visitor's call with `x-forwarded-for` has exceeded the limit of an address that is no trusted proxy. Anybody can
+/// send that header, so this must never be more than a warning.
+pub const PROXY_UNTRUSTED: Kind = Kind {
+    name: "proxy_untrusted",
+    severity: Severity::Warning,
+    summary: "Visitors may share one limit, because their calls seem to come through a proxy that is not trusted.",
+    action: "Add the address that `telegraft status` names to `web.trusted_proxies` only if it is your own proxy. \
+             Anybody can pretend to be one.",
+    runbook: "docs/modules/visitors.md",
+    alert_after: Duration::from_mins(30),
 };
 
 /// A host lacks what it needs to reach a project's bucket or folder.

@@ -10,9 +10,19 @@ use telegraft_server_transport::listen::Remote;
 /// The client of a request; `None` if the request has not come over a connection.
 pub fn of_request(host: &HostState, headers: &HeaderMap, extensions: &Extensions) -> Option<IpAddr> {
     let peer = extensions.get::<Remote>()?.address().ip();
+    Some(client_address(peer, headers, &trusted_proxies(host)))
+}
+
+/// The peer of a request, if that names another client and is no trusted proxy.
+pub fn untrusted_proxy(host: &HostState, headers: &HeaderMap, extensions: &Extensions) -> Option<IpAddr> {
+    let peer = extensions.get::<Remote>()?.address().ip();
+    let is_trusted = trusted_proxies(host).iter().any(|proxy| proxy.contains(peer));
+    (headers.contains_key("x-forwarded-for") && !is_trusted).then_some(peer.to_canonical())
+}
+
+fn trusted_proxies(host: &HostState) -> Vec<Network> {
     let settings = host.live_settings();
-    let proxies: Vec<Network> = settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect();
-    Some(client_address(peer, headers, &proxies))
+    settings.web.trusted_proxies.iter().filter_map(|one| one.parse().ok()).collect()
 }
 
 /// The client of a request that has come from `peer`. Each proxy appends its own peer to `x-forwarded-for`, so the list

@@ -93,10 +93,13 @@ pub async fn admit(
                 let address = address.map(|address| address.to_string()).unwrap_or_default();
                 let line = format!(
                     "a visitor's call from {address} was refused: {}. \
-                     If that is a proxy, add it to web.trusted_proxies",
+                     If that is your own proxy, add it to web.trusted_proxies",
                     refusal.message
                 );
                 host.ports.bounds.count_refusal(Bound::VisitorRate, &line);
+                if let Some(proxy) = client_address::untrusted_proxy(host, request.headers(), request.extensions()) {
+                    host.ports.bounds.record_proxy_refusal(proxy);
+                }
             }
             Err(Status::from(refusal).into_http())
         }

@@ -2,6 +2,7 @@
 //! file names the bounds, and counts how often each one has refused something.
 
 use std::{
+    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -122,6 +123,15 @@ struct RefusalCounter {
     last_logged_at: Mutex<Option<Instant>>,
 }
 
+/// A refusal by [`Bound::VisitorRate`] of an address that claims to be a proxy, and is not trusted.
+#[derive(Clone, Copy)]
+pub struct ProxyRefusal {
+    /// The address of the connection.
+    pub address: IpAddr,
+    /// When the call was refused.
+    pub refused_at: Instant,
+}
+
 /// The bounds of one host.
 pub struct Bounds {
     /// Their settings.
@@ -133,6 +143,7 @@ pub struct Bounds {
     uploads: Semaphore,
     inspections: Semaphore,
     refusals: [RefusalCounter; NAMES.len()],
+    last_proxy_refusal: Mutex<Option<ProxyRefusal>>,
 }
 
 impl Bounds {
@@ -144,6 +155,7 @@ impl Bounds {
             uploads: Semaphore::new(settings.uploads_max),
             inspections: Semaphore::new(INSPECTIONS_MAX),
             refusals: Default::default(),
+            last_proxy_refusal: Mutex::new(None),
             settings,
         })
     }
@@ -179,6 +191,16 @@ impl Bounds {
             drop(logged);
             tracing::warn!(bound = NAMES[bound as usize].1, refused, "{why}");
         }
+    }
+
+    /// Remembers a [`ProxyRefusal`] of this address.
+    pub fn record_proxy_refusal(&self, address: IpAddr) {
+        *self.last_proxy_refusal.lock() = Some(ProxyRefusal { address, refused_at: Instant::now() });
+    }
+
+    /// The newest [`ProxyRefusal`].
+    pub fn last_proxy_refusal(&self) -> Option<ProxyRefusal> {
+        *self.last_proxy_refusal.lock()
     }
 
     /// Counts the refusal of a call, and creates it.

@@ -10,6 +10,7 @@ use telegraft_conditions::{
             CLOCK_DRIFTING, DATA_DAMAGED, DIRECTORY_HALTED, DISK_LOW, HOST_DUPLICATED, HOST_REFUSED, HOST_REMOVED,
             HOST_UNREACHABLE, MEMORY_EXHAUSTED, MEMORY_SHORT,
         },
+        projects::PROXY_UNTRUSTED,
         replicas::LOG_WAS_CONTRADICTED,
     },
 };
@@ -30,6 +31,8 @@ use super::trends::TRENDS;
 const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(5);
 /// How long a panic is reported. That is long enough for its alert to reach somebody.
 const PANIC_REPORT_TIME: Duration = Duration::from_hours(1);
+/// How long a refusal of an untrusted proxy is reported. That is too short for its alert, which needs further refusals.
+const PROXY_REPORT_TIME: Duration = Duration::from_mins(10);
 
 /// The present conditions of this host. Those that fail `telegraft status` name no machine, because callers who may
 /// inspect only some machines see them.
@@ -46,6 +49,7 @@ pub fn conditions(machines: &Machines) -> Vec<Condition> {
     found.extend(damaged_data(host, damage));
     found.extend(host.outsiders.duplicate_warnings().map(|message| own(&HOST_DUPLICATED, message)));
     found.extend(recent_panic());
+    found.extend(untrusted_proxy(host));
     found.extend(TRENDS.lock().conditions());
     found
 }
@@ -114,6 +118,18 @@ fn damaged_data(host: &HostState, damage: &DamageTracker) -> Option<Condition> {
         _ => host.machine_name(group),
     })?;
     Some(own(&DATA_DAMAGED, message))
+}
+
+fn untrusted_proxy(host: &HostState) -> Option<Condition> {
+    let refusal = host.ports.bounds.last_proxy_refusal()?;
+    (refusal.refused_at.elapsed() < PROXY_REPORT_TIME).then(|| {
+        let message = format!(
+            "a visitor's call with X-Forwarded-For has exceeded the limit of {}: add that address to \
+             web.trusted_proxies only if it is your own proxy",
+            refusal.address
+        );
+        own(&PROXY_UNTRUSTED, message)
+    })
 }
 
 fn recent_panic() -> Option<Condition> {
