@@ -76,6 +76,12 @@ pub enum Failure {
     /// The connection broke. The request may have arrived.
     #[error("the server has not answered: {0}")]
     Broken(String),
+    /// The request has arrived, and the connection broke during the body of a response with this status.
+    #[error("the server has answered with {0}, but its response has broken off: {1}")]
+    BrokenOff(StatusCode, String),
+    /// The request has arrived, and its call has ended during the parts of the response.
+    #[error("the call has ended during the response, so the host has closed the connection")]
+    Abandoned,
     /// The time of the attempt has passed. The request may have arrived.
     #[error("the server has not answered within {}", humantime::format_duration(*.0))]
     TimedOut(Duration),
@@ -318,7 +324,10 @@ impl ArrivingResponse {
         if self.overall_limit.is_some() {
             self.deadline = Instant::now() + self.timeout;
         }
-        chunk.map_err(classify_error)
+        chunk.map_err(|error| match classify_error(error) {
+            Failure::Broken(why) => Failure::BrokenOff(self.head.status, why),
+            other => other,
+        })
     }
 
     /// Waits for something in this host, without reading. That time does not count toward the attempt's timeout.

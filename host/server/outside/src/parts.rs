@@ -174,7 +174,7 @@ pub(crate) async fn read<F: Future<Output = ()>>(
             return Err(Failure::TooManyParts(PARTS_BYTES_MAX));
         }
         if !part.is_empty() && !sink.take(part) {
-            return Err(Failure::Broken("the call has ended during the response".to_owned()));
+            return Err(Failure::Abandoned);
         }
     }
 }

@@ -115,6 +115,7 @@ impl Redaction {
                 Ok(Response { headers, body: body.into(), ..response })
             }
             Err(Failure::Broken(why)) => Err(Failure::Broken(text(&why))),
+            Err(Failure::BrokenOff(status, why)) => Err(Failure::BrokenOff(status, text(&why))),
             other => other,
         }
     }

@@ -133,7 +133,7 @@ fn to_attempt(outcome: Result<Response, Failure>) -> Attempt {
         Failure::Refused(_) => Attempt::Refused(why),
         Failure::NotNow(_) => Attempt::Postponed(why),
         Failure::NotConnected(_) => Attempt::NotConnected(why),
-        Failure::Broken(_) => Attempt::Broken(why),
+        Failure::Broken(_) | Failure::BrokenOff(..) | Failure::Abandoned => Attempt::Broken(why),
         Failure::TimedOut(_) | Failure::Unfinished(..) | Failure::Stalled(..) => Attempt::TimedOut(why),
         // Another attempt would be paid for, and would exceed the same bound.
         Failure::TooLarge(_) | Failure::Endless(_) | Failure::TooManyParts(_) => Attempt::TooLarge(why),

@@ -108,12 +108,32 @@ fn log_rejections(logger: &Logger, shipment: &Shipment, reply: &DeliverReply) {
     }
 }
 
-/// Logs that a call's handler has failed in the entry at `index`, which has brought the call's result.
-pub fn log_handler_failure(logger: &Logger, index: u64, call: &OutgoingCall) {
-    call_failed(logger, index, || {
-        let handler = &call.handler;
-        let id = call.id;
-        let destination = call.destination();
-        format!("the handler {handler} has failed for call {id} ({destination}), and is retried")
-    });
+/// Logs that a call's handler has failed in the entry at `index`, which has brought this `result`.
+pub fn log_handler_failure(logger: &Logger, index: u64, call: &OutgoingCall, result: &CallResult) {
+    call_failed(logger, index, || describe_handler_failure(call, result));
+}
+
+fn describe_handler_failure(call: &OutgoingCall, result: &CallResult) -> String {
+    let failure = format!("the handler {} has failed for call {} ({})", call.handler, call.id, call.destination());
+    match result.outcome {
+        Some(Outcome::Part(_)) => format!("{failure} on a part of the response, so the call ends with ABORTED"),
+        _ => format!("{failure}, and is retried"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_handler_is_retried_for_a_result_but_not_for_a_part() {
+        let describe = |outcome: Outcome| {
+            let result = CallResult { outcome: Some(outcome), ..CallResult::default() };
+            describe_handler_failure(&OutgoingCall::default(), &result)
+        };
+        assert!(describe(Outcome::Reply(Bytes::new())).ends_with("is retried"));
+        assert!(describe(Outcome::Part(Bytes::new())).ends_with("ends with ABORTED"));
+    }
 }

@@ -400,10 +400,10 @@ impl SenderTask {
 
     /// Adds a log line for a result whose handler has failed at `index`. Only the machine knows the handler's name.
     async fn log_handler_failure(&self, entry: &EndCalls, index: Index) -> Option<()> {
-        let id = CallResult::decode(entry.calls.first()?.result.clone()).ok()?.id;
-        let filter = CallFilter { id, ..CallFilter::default() };
+        let result = CallResult::decode(entry.calls.first()?.result.clone()).ok()?;
+        let filter = CallFilter { id: result.id, ..CallFilter::default() };
         let kept = self.read(index, move |reader| reader.list_calls(&filter, 0, 1)).await.ok()?.calls.pop()?;
-        failures::log_handler_failure(self.machine.group.logger(), index, &kept.result.and(kept.call)?);
+        failures::log_handler_failure(self.machine.group.logger(), index, &kept.result.and(kept.call)?, &result);
         Some(())
     }
 }

@@ -286,11 +286,12 @@ async fn only_a_plain_success_comes_in_parts_and_its_bounds_are_those_of_parts()
     }
 
     let (_, outcome) = read("/stream/cut", usize::MAX).await;
-    assert!(matches!(outcome, Err(Failure::Broken(_))), "{outcome:?}");
+    let why = outcome.unwrap_err().to_string();
+    assert!(why.contains("answered with 200 OK, but its response has broken off"), "{why}");
     let (parts, outcome) = read("/stream/one-event", usize::MAX).await;
     assert!(parts.is_empty() && matches!(outcome, Err(Failure::TooLarge(_))));
     let (parts, outcome) = read("/stream/endless", 2).await;
-    assert!(parts.len() == 2 && outcome.is_err());
+    assert!(parts.len() == 2 && outcome == Err(Failure::Abandoned));
 }
 
 #[tokio::test]
