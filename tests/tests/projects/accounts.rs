@@ -11,7 +11,7 @@ use telegraft_tests::{
 };
 
 use super::{Desk, deploy_with, succeeded};
-use crate::access::closed::refused;
+use crate::access::closed::{ADMIN, refused};
 
 const PROJECT: &str = r#"name = "desk"
 domains = ["desk.test"]
@@ -175,6 +175,7 @@ async fn an_operator_signs_a_user_out_by_address() -> Result<()> {
     let lobby = Lobby::start().await?;
     let ada = lobby.signed_in(&lobby.provider, "ada@work.test").await?;
     let bob = lobby.signed_in(&lobby.provider, "bob@work.test").await?;
+    refused(&lobby.desk.0.run(1, ADMIN, "token revoke ada@work.test").await?, &["no token", "--logins-of PROJECT"])?;
     lobby.desk.run("token revoke Ada@Work.test --logins-of desk").await?;
     until("the end of the login", PATIENCE, async || {
         ensure!(lobby.id_in(&ada).await?.is_null());

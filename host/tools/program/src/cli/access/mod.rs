@@ -22,6 +22,7 @@ use telegraft_proto::v1::{
     AccessEntry, CreatedToken, GetIdentity, ListAccessEntries, LoginsToEnd, NewToken, RemoveAccessEntry, TokenRotation,
     access_entry::Kind,
 };
+use tonic::Code;
 
 use crate::cli::call::to_hex;
 
@@ -213,7 +214,13 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
             return print_change(output, name, &format!("any logins of {name} in {project} have ended{caveat}"));
         }
         TokenCommand::Revoke { name, logins_of: None } => {
-            remove(&connection, Kind::Token, name).await?;
+            remove(&connection, Kind::Token, name).await.map_err(|failure| {
+                if failure.has_code(Code::NotFound) {
+                    failure.with_note("to sign out a user of a project, add --logins-of PROJECT")
+                } else {
+                    failure
+                }
+            })?;
             return print_change(output, name, &format!("the token {name} is revoked"));
         }
         TokenCommand::Rotate(rotation) => return print_token(rotate(&connection, rotation).await?, "rotated", output),
@@ -294,7 +301,7 @@ async fn print_grants(connection: &Connection, output: Output) -> Result<(), Fai
     let machines = match connection.access().list(request).await {
         Ok(listed) => listed.into_inner().entries,
         // A host of an earlier release does not know this kind.
-        Err(status) if status.code() == tonic::Code::InvalidArgument => Vec::new(),
+        Err(status) if status.code() == Code::InvalidArgument => Vec::new(),
         Err(status) => return Err(Failure::from_read_status("getting the list", &status)),
     };
     if output.json {
