@@ -1104,6 +1104,17 @@ groups:
           description: "Give all hosts the same `secrets.key_file`, and deploy the project with the secret of its provider."
           runbook: "docs/modules/sign-in.md"
 
+      - alert: TelegraftProxyUntrusted
+        expr: max by (job) (telegraft_condition{kind="proxy_untrusted"}) > 0
+        for: 30m
+        labels:
+          severity: warning
+          kind: proxy_untrusted
+        annotations:
+          summary: "Visitors may share one limit, because their calls seem to come through a proxy that is not trusted."
+          description: "Add the address that `telegraft status` names to `web.trusted_proxies` only if it is your own proxy. Anybody can pretend to be one."
+          runbook: "docs/modules/visitors.md"
+
       - alert: TelegraftFileStorageUnusable
         expr: max by (job) (telegraft_condition{kind="file_storage_unusable"}) > 0
         for: 2m
