@@ -55,11 +55,10 @@ impl Store {
         Ok(self.backups("main")?.iter().any(|file| file.metadata().is_ok_and(|file| file.len() > PART_BYTES)))
     }
 
-    /// The uploads that are neither complete nor aborted.
-    fn uploads(&self) -> Result<Vec<PathBuf>> {
-        let mut found = files_in(self.server.folder())?;
-        found.retain(|file| file.to_string_lossy().contains(".upload"));
-        Ok(found)
+    /// Whether the upload with this id is neither complete nor aborted.
+    fn has_upload(&self, id: &str) -> Result<bool> {
+        let name = format!(".upload-{id}");
+        Ok(files_in(self.server.folder())?.iter().any(|file| file.to_string_lossy().contains(&name)))
     }
 }
 
@@ -233,23 +232,26 @@ async fn the_upload_of_a_host_that_was_killed_is_aborted() -> Result<()> {
     let mut cluster = cluster(true).await?;
     fill(&mut cluster).await?;
     let folder = store.server.folder().join("backups/eu/telegraft/main");
-    let writer = until("a host that uploads a backup", PATIENCE, async || {
+    let (writer, upload) = until("a host that uploads a backup", PATIENCE, async || {
         let drafts = files_in(&folder)?;
         let uploads = |draft: &&PathBuf| std::fs::read_to_string(draft).is_ok_and(|text| text.contains("eu/telegraft"));
         let draft = drafts.iter().find(uploads).with_context(|| format!("{drafts:?}"))?;
         let (_, id) = draft.to_str().and_then(|draft| draft.rsplit_once('-')).context("no host")?;
-        Ok(id.parse::<u64>()?)
+        let marker: serde_json::Value = serde_json::from_slice(&std::fs::read(draft)?)?;
+        Ok((id.parse::<u64>()?, marker["id"].as_str().context("no upload")?.to_owned()))
     })
     .await?;
+    ensure!(store.has_upload(&upload)?);
     // Nothing is visible yet.
     ensure!(!store.has_large_backup()?);
     cluster.kill(writer)?;
     store.server.accept_parts(true);
     cluster.start_host(writer).await?;
-    until("a backup, and no other upload", PATIENCE, async || {
+    // The host may also have been uploading a segment of the log. That upload is aborted only after ten minutes.
+    until("a backup, and the end of the first upload", PATIENCE, async || {
         let backups = store.backups("main")?;
-        let uploads = store.uploads()?;
-        ensure!(store.has_large_backup()? && uploads.is_empty(), "{backups:?} {uploads:?}");
+        ensure!(store.has_large_backup()?, "{backups:?}");
+        ensure!(!store.has_upload(&upload)?, "the upload {upload} is left");
         Ok(())
     })
     .await?;
