@@ -133,7 +133,7 @@ pub const ATTACKS: &[Attack] = &[
     writes("sql_key_search", &[STEPS]),
     both("sql_many_rows", &[Fails(ResourceExhausted, "more than 10000 rows")]),
     both("sql_many_bytes", &[Fails(ResourceExhausted, "bytes")]),
-    writes("sql_wide_row", &[Fails(ResourceExhausted, "256 MiB of memory")]),
+    writes("sql_wide_row", &[Fails(ResourceExhausted, "too large for the store"), STEPS]),
     writes("database_bomb", &[STEPS, Fails(ResourceExhausted, "bytes")]),
     writes("schema_bomb", &[STEPS, Fails(ResourceExhausted, "bytes")]),
     writes("view_bomb", &[STEPS, Fails(Internal, "too complex")]),

@@ -1,5 +1,5 @@
-//! Tries: to write one row with 1,999 large columns. Outcome: RESOURCE_EXHAUSTED: its values exceed
-//! the memory of a statement. As a read: it cannot write.
+//! Tries: to write one row with 1,999 large columns. Outcome: RESOURCE_EXHAUSTED: too large, or the
+//! SQL steps charged for its length. As a read: it cannot write.
 
 use guest_hostile::{Attack, Context, Failure, Store};
 
