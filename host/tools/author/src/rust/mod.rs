@@ -256,6 +256,8 @@ fn remap(from: &Path, to: &str) -> String {
 fn compiler_flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
     let stack_bytes = if has_crates { STACK_WITH_CRATES_BYTES } else { STACK_BYTES };
     let mut flags = vec![format!("-Clink-arg=-zstack-size={stack_bytes}")];
+    // A missing function of C becomes an import, so that `finish` can name its caller, or remove it if nothing calls it.
+    flags.push("-Clink-arg=--import-undefined".to_owned());
     // These override the profile. The line tables are made from the debug information, which does not stay in the
     // module.
     flags.extend(["-Cdebuginfo=1", "-Cstrip=none", "-Clink-arg=--no-demangle"].map(str::to_owned));
