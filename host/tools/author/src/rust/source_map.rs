@@ -77,11 +77,28 @@ impl Frame {
     }
 }
 
-/// A function's path without its hash, and a method's without its trait.
+/// A function's path without generic arguments, and a method's without its trait: `a::Poll::vote` for
+/// `<a::Poll<u8> as a::Polls>::vote::<u8>`. The arguments can fill many lines of a stack.
 fn plain_name(mangled: &str) -> String {
     let name = format!("{:#}", rustc_demangle::demangle(mangled));
-    let method = || Some((name.strip_prefix('<')?.split_once(" as ")?.0, name.rsplit_once(">::")?.1));
-    method().map_or_else(|| name.clone(), |(of, method)| format!("{of}::{method}"))
+    let mut plain = String::new();
+    // The number of open angle brackets in the part that is left out.
+    let mut depth = 0;
+    for (at, character) in name.char_indices() {
+        let before = &name[..at];
+        let follows_path = before.ends_with(|last: char| last.is_alphanumeric() || last == '_' || last == ':');
+        let is_closing_bracket = character == '>' && !before.ends_with('-');
+        if depth > 0 {
+            depth += usize::from(character == '<');
+            depth -= usize::from(is_closing_bracket);
+        } else if (character == '<' && follows_path) || name[at..].starts_with(" as ") {
+            plain.truncate(plain.trim_end_matches("::").len());
+            depth = 1;
+        } else if character != '<' && !is_closing_bracket {
+            plain.push(character);
+        }
+    }
+    plain
 }
 
 fn dwarf<'a>(linked: &LinkedModule<'a>) -> Result<Dwarf<EndianSlice<'a, LittleEndian>>, gimli::Error> {
@@ -227,6 +244,20 @@ impl LineTable {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_has_neither_generic_arguments_nor_a_trait() {
+        // A name that is not mangled passes through the demangler.
+        for (name, plain) in [
+            ("_RNvMCs1_4pollNtB2_4Poll4vote", "poll::Poll::vote"),
+            ("<a::Poll as a::Polls>::vote", "a::Poll::vote"),
+            ("<a::Poll<u8> as a::Polls<u8>>::vote::<a::_::Seat<u8>>::{closure#0}", "a::Poll::vote::{closure#0}"),
+            ("<<a::Poll as a::Polls>::vote::Seat as a::Seats>::take", "a::Poll::vote::Seat::take"),
+            ("a::retry::<fn() -> u8, <a::Poll as a::Polls>::vote>", "a::retry"),
+        ] {
+            assert_eq!(plain_name(name), plain);
+        }
+    }
 
     #[test]
     fn no_path_of_the_author_s_computer_is_kept() {
