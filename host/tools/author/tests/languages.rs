@@ -378,6 +378,7 @@ fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited
             edit(&used, main, right, wrong)?;
             let edited = build(&used.folder, &mut |line| warned.push_str(line))?.inputs;
             ensure!(warned.contains("warning: module.ts:41: no such table: pols"), "{warned}");
+            ensure!(warned.contains("warning: module.ts:75: the statement may read every row of polls"), "{warned}");
             ensure!(edited.len() == 64 && inputs(&fresh)? != edited, "an older library: {edited}");
             edit(&fresh, main, right, wrong)?;
             ensure!(inputs(&fresh)? == edited, "an older library");
@@ -389,6 +390,8 @@ fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited
             ensure!(telegraft_author::update(&fresh.folder, &mut |_| {})?.set_aside.is_empty());
             std::fs::write(fresh.folder.join("earlier.ts"), include_str!("typescript/earlier.ts"))?;
             edit(&fresh, main, "./telegraft/index.js", "./earlier.js")?;
+            // That release's poll has no index for its list.
+            edit(&fresh, main, "LIMIT 100", "LIMIT 100 /* full scan */")?;
             let mut said = String::new();
             build(&fresh.folder, &mut |line| said.push_str(line))?;
             ensure!(!said.contains("warning") && !fresh.folder.join("telegraft/build").exists(), "{said}");
