@@ -104,7 +104,7 @@ WITH_BROWSER = PATH="$$PATH:$(abspath $(TARGET_DIR))/nginx/usr/sbin" CHROMIUM=$$
 
 .PHONY: test-web
 test-web: setup-web setup-nginx modules ## Call a cluster with curl, Connect's clients and a page in Chromium (needs Node.js)
-	cd tests/browser && npm ci --ignore-scripts --no-audit --no-fund
+	cd tests/browser && npm ci --ignore-scripts --no-audit --no-fund && npm rebuild pnpm
 	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) $(WITH_BROWSER) node --test --test-concurrency=1 tests/browser/*.test.js
 
 .PHONY: test-console
