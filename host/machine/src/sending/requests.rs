@@ -24,6 +24,7 @@ use super::{
     retries::RetryState,
     slot::Slot,
 };
+use crate::state::calls::parts::wants_parts;
 
 /// Maximum number of a machine's requests that are in flight, and of those with one destination.
 const IN_FLIGHT_MAX: usize = 256;
@@ -192,8 +193,9 @@ impl Requests {
             due_us: now_us,
         };
         self.calls.insert(call.id, waiting);
-        // A new leader has all pending calls at once, and does not know how large their responses are.
-        let response_bytes = if is_foreign { RESPONSE_BYTES_MAX } else { 0 };
+        // A new leader has all pending calls at once, and does not know how large their responses are. A response in
+        // parts is never held whole, and may take minutes, for which the other calls must not wait.
+        let response_bytes = if is_foreign && !wants_parts(call) { RESPONSE_BYTES_MAX } else { 0 };
         let new = || Destination { response_bytes, ..Destination::default() };
         self.destinations.entry(name.clone()).or_insert_with(new).due.insert((now_us, call.id));
         self.reschedule(&name, now_us);

@@ -94,6 +94,21 @@ fn each_part_is_applied_once_and_in_order_also_after_a_restart_or_a_snapshot() {
 }
 
 #[test]
+fn a_new_leader_asks_for_all_open_answers_at_once() {
+    const QUESTIONS: usize = 20;
+    let mut rig = Rig::empty();
+    rig.install(scribe::MODULE, false);
+    for number in 0..QUESTIONS {
+        let url = "https://llm.example".to_owned();
+        let question = Question { id: number.to_string(), url, ..Question::default() };
+        rig.one(call(scribe::ASK, question.encode_to_vec())).unwrap();
+    }
+    let mut leader = Leader::new(&mut rig, NOW_US);
+    let tasks = std::iter::from_fn(|| leader.sender.next_task(NOW_US));
+    assert_eq!(tasks.filter(|task| matches!(task, Task::Request(..))).count(), QUESTIONS);
+}
+
+#[test]
 fn a_new_leader_voids_the_parts_of_the_former_one_whose_late_entries_do_nothing() {
     let mut rig = rig_with_question();
     let mut former = Leader::new(&mut rig, NOW_US);
