@@ -305,7 +305,7 @@ docs: setup-mdbook ## The manual as a site with search, in target/site [SOURCE_U
 .PHONY: measured
 measured: shipped
 	@mkdir -p $(MODULES)
-	@for name in bank chat echo kv teller; do \
+	@for name in bank chat echo etcd kv teller; do \
 	  rm -f $(MODULES)/$$name.wasm; $(SHIPPED) module example $$name --out $(MODULES)/$$name.wasm >/dev/null; \
 	done
 

@@ -86,7 +86,7 @@ impl Row {
     /// The calls with which a system runs this row; `None` if it does not.
     fn api(self, system: System) -> Option<Api> {
         match (system, self) {
-            (System::Etcd, _) => Some(Api::Etcd),
+            (System::Etcd | System::EtcdModule, _) => Some(Api::Etcd),
             (System::Fresh | System::Reuse, Self::Linearizable | Self::Local) => Some(Api::Kv),
             (System::Fresh | System::Reuse, _) => Some(Api::Chat),
             (System::Health, row) => (row == Self::Local).then_some(Api::Floor),
@@ -98,23 +98,24 @@ impl Row {
         }
     }
 
-    /// The load that measures this row on `system`: the `usual` plan with the row's changes. Streams and sessions are
-    /// not used with etcd.
+    /// The load that measures this row on `system`: the `usual` plan with the row's changes. Clients of etcd have
+    /// neither streams of calls nor sessions, so the module that serves them gets none either.
     fn plan(self, system: System, usual: Plan) -> Plan {
         let Plan { warmup, measured, .. } = usual;
+        let has_telegraft_clients = self.api(system) != Some(Api::Etcd);
         match self {
             Self::Leader => Plan { clients: 1, to: To::Leader, ..usual },
             Self::Follower => Plan { clients: 1, to: To::Follower, ..usual },
             Self::Clients64 | Self::Busy | Self::Restart => usual,
             Self::Clients16 => Plan { clients: 16, to: To::Leader, ..usual },
             Self::Clients256 => Plan { clients: 256, ..usual },
-            Self::Stream => Plan { warmup, measured, streams: system != System::Etcd, ..Plan::STREAM },
+            Self::Stream => Plan { warmup, measured, streams: has_telegraft_clients, ..Plan::STREAM },
             Self::Linearizable => Plan { reads_percent: 100, consistency: Level::Linearizable, ..usual },
             Self::Local => Plan { reads_percent: 100, ..usual },
             Self::Mixed => Plan { reads_percent: 50, consistency: Level::Linearizable, ..usual },
             Self::Failover => Plan {
                 clients: 2 * HOSTS,
-                sessions: system != System::Etcd,
+                sessions: has_telegraft_clients,
                 loss: Some(Loss::KilledAtOnce),
                 measured: FAILOVER_TIMEOUT,
                 timeout: PROBE_TIMEOUT,
@@ -137,6 +138,8 @@ enum System {
     FreshFloor,
     /// Telegraft's health checks, which run no module; only in the row local
     Health,
+    /// Telegraft with the example module etcd, which gets the same calls as etcd
+    EtcdModule,
 }
 
 /// `telegraft bench etcd`
@@ -151,6 +154,9 @@ pub struct EtcdArgs {
     /// The echo module, for the floor under reads [default: echo.wasm next to the chat module]
     #[arg(long, value_name = "FILE")]
     echo_module: Option<PathBuf>,
+    /// The module of the system etcd-module [default: etcd.wasm next to the chat module]
+    #[arg(long, value_name = "FILE")]
+    etcd_module: Option<PathBuf>,
     /// The etcd program
     #[arg(long, value_name = "FILE", default_value = "etcd")]
     etcd: PathBuf,
@@ -171,9 +177,10 @@ pub struct EtcdArgs {
 }
 
 impl EtcdArgs {
-    /// The file of the module that answers these calls.
-    fn module_for(&self, api: Api) -> PathBuf {
+    /// The file of the module that answers these calls in this system.
+    fn module_for(&self, system: System, api: Api) -> PathBuf {
         let (given, name) = match api {
+            Api::Etcd if system == System::EtcdModule => (&self.etcd_module, "etcd.wasm"),
             Api::Kv | Api::Floor => (&self.kv_module, "kv.wasm"),
             Api::Echo => (&self.echo_module, "echo.wasm"),
             _ => return self.module.clone(),
@@ -189,7 +196,7 @@ pub async fn run(args: &EtcdArgs, timeout: Timeout, output: Output) -> Result<()
     for &row in given_or_all(&args.rows) {
         let mut round = Vec::new();
         for (system, api) in args.systems.iter().filter_map(|&system| Some((system, row.api(system)?))) {
-            round.push(Turn { row, system, api, module: read(&args.module_for(api))? });
+            round.push(Turn { row, system, api, module: read(&args.module_for(system, api))? });
         }
         // The row failover repeats its runs on one cluster.
         turns.extend(in_rounds(&round, if row == Row::Failover { 1 } else { args.turns.rounds }));
@@ -268,4 +275,17 @@ fn take_a_core() -> Arc<()> {
     // No `spin_loop` hint: a hypervisor may take the core away from a thread that gives it.
     tokio::task::spawn_blocking(move || while alive.strong_count() > 0 {});
     guard
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_etcd_module_gets_the_same_load_as_etcd() {
+        for &row in Row::value_variants() {
+            let load_of = |system| format!("{:?} {:?}", row.api(system), row.plan(system, Plan::STRESS));
+            assert_eq!(load_of(System::EtcdModule), load_of(System::Etcd), "{row:?}");
+        }
+    }
 }
