@@ -150,9 +150,9 @@ pub struct BenchArgs {
     /// Kill all hosts after each run, and measure the time until all serve again
     #[arg(long, requires = "own_cluster")]
     pub(crate) restart: bool,
-    /// Generate no load; measure each host's CPU use and memory for this long
+    /// Generate no load; measure each host's CPU use and memory for this long; takes --machines
     #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
-          conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
+          conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "report", "restart"])]
     pub(crate) idle: Option<u64>,
     /// Number of machines [default: many, rollout: 1000; scale: 300; join: 100; restart: 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]

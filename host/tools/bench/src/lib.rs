@@ -268,7 +268,13 @@ impl Bench<'_> {
                 rollout::run(cluster, args.machines.unwrap_or(1_000), next, plan, timeout).await?
             }
             Scenario::Scale => scale::run(cluster, args.machines.unwrap_or(300), &self.plans, timeout).await?,
-            Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout, self.created).await?,
+            Scenario::Many => {
+                let count = args.machines.unwrap_or(1_000);
+                match args.idle.map(Duration::from_secs) {
+                    Some(time) => (many::create_and_leave_idle(cluster, count, time, timeout).await?, Vec::new()),
+                    None => many::run(cluster, count, plan, timeout, self.created).await?,
+                }
+            }
             Scenario::Snapshot | Scenario::Join if api != Api::Kv => {
                 return Err(Failure::usage("this scenario needs the key-value module"));
             }

@@ -36,6 +36,8 @@ use crate::{
     workload::{Api, Data, MACHINES_PREFIX, Workload, machine_name, write_to_machine},
 };
 
+/// Maximum number of machines that are created. The cluster's limit counts `main` too.
+const COUNT_MAX: u32 = MACHINES_MAX as u32 - 1;
 /// Number of machines that are being created at the same time.
 const CREATORS: usize = 32;
 /// Time limit for the creation of one machine.
@@ -105,8 +107,7 @@ pub async fn run(
     timeout: Timeout,
     created: &Cell<Option<CreatedMachines>>,
 ) -> Result<(Value, Vec<Run>), Failure> {
-    // The limit counts `main` too.
-    let count = count.min(MACHINES_MAX as u32 - 1);
+    let count = count.min(COUNT_MAX);
     if !cluster.is_given() {
         return create_and_measure(cluster, count, plan, timeout).await;
     }
@@ -121,6 +122,28 @@ pub async fn run(
     create_and_measure(cluster, count, plan, timeout).await
 }
 
+/// Creates `count` machines, and returns the figures of that as JSON. If the benchmark has started the cluster itself,
+/// it then waits until the hosts are idle, and measures them for `idle_time`.
+pub async fn create_and_leave_idle(
+    cluster: &mut Cluster,
+    count: u32,
+    idle_time: Duration,
+    timeout: Timeout,
+) -> Result<Value, Failure> {
+    let count = count.min(COUNT_MAX);
+    // The clients may know only some hosts of a given cluster.
+    let hosts = cluster::hosts(&Connection::to_any(&cluster.addresses, timeout).await?).await?;
+    let replicas = if hosts.len().max(cluster.addresses.len()) < 3 { 1 } else { 3 };
+    let per_second = create(&cluster.addresses, count, replicas, timeout).await?;
+    stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));
+    let mut results = json!({ "machines": count, "replicas": replicas, "created_per_second": per_second.round() });
+    if !cluster.is_given() {
+        until_compared(&cluster.addresses[0]).await;
+        merge(&mut results, measure::idle(cluster, CLOSING_TIME, idle_time).await?);
+    }
+    Ok(results)
+}
+
 /// Creates `count` machines and measures writes to them. Returns the figures as JSON, and the runs of the writes. If
 /// the benchmark has started the cluster itself, it also measures the idle cluster, and kills a host to measure the
 /// failover and the restart.
@@ -130,16 +153,7 @@ async fn create_and_measure(
     plan: Plan,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
-    // The clients may know only some hosts of a given cluster.
-    let hosts = cluster::hosts(&Connection::to_any(&cluster.addresses, timeout).await?).await?;
-    let replicas = if hosts.len().max(cluster.addresses.len()) < 3 { 1 } else { 3 };
-    let per_second = create(&cluster.addresses, count, replicas, timeout).await?;
-    stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));
-    let mut results = json!({ "machines": count, "replicas": replicas, "created_per_second": per_second.round() });
-    if !cluster.is_given() {
-        until_compared(&cluster.addresses[0]).await;
-        merge(&mut results, measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?);
-    }
+    let mut results = create_and_leave_idle(cluster, count, IDLE_TIME, timeout).await?;
     let active = ACTIVE_MAX.min(count as usize);
     let (figures, runs) = measure_writes(cluster, active, plan).await?;
     merge(&mut results, figures);
