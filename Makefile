@@ -388,7 +388,12 @@ bench-postgres: setup-postgres measured ## The bank on PostgreSQL and Telegraft,
 .PHONY: optimized-release
 optimized-release: setup ## Build the newest release as `cargo install` does, once, and keep it for comparisons of speed
 	AS_RELEASED=1 CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE)-optimized $(TARGET_DIR)
-	@echo "Compare with: telegraft bench --own-cluster --host-binary $(BUILT_RELEASE)-optimized/telegraft"
+	@echo "The release is $(BUILT_RELEASE)-optimized/telegraft. make speed-check compares the program with it."
+
+.PHONY: speed-check
+speed-check: shipped $(if $(PREVIOUS),,optimized-release) ## Fail if a headline figure is worse than in the newest release [PREVIOUS="PROGRAM…"] [ARGS="--only writes"]
+	python3 -B benches/speed_check.py $(SHIPPED) $(or $(PREVIOUS),$(BUILT_RELEASE)-optimized/telegraft) \
+	  --data $(TARGET_DIR)/bench $(ARGS)
 
 ##@ Package
 
@@ -430,10 +435,10 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 # The checks that .ci/run leaves out, the quick ones first. `call-defects` is last, because builds after it compile most crates again.
 RELEASE_CHECKS := docs lint-docs lint-workflow audit alerts-check test-web test-console tutorial-check recipes-check \
   examples-check files-check etcd-check sim faults test-slow test-steps upgrade-check sim-defects sim-hosts-defects fuzz macos-check \
-  plain-clients-check optimized-check dist-check package-check image-check chart-check install-check call-defects
+  plain-clients-check optimized-check speed-check dist-check package-check image-check chart-check install-check call-defects
 
 .PHONY: release-check
-release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"]
+release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"] [SKIP=image-check]
 	@tools/release-check $(TARGET_DIR)/release-check $(or $(ONLY),$(RELEASE_CHECKS))
 
 .PHONY: optimized-check

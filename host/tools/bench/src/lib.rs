@@ -314,3 +314,19 @@ impl Bench<'_> {
         self.output.line(&figures.to_string());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    /// `benches/speed_check.py` judges the JSON lines of this crate. Its tests are in Python.
+    #[test]
+    fn the_speed_check_passes_its_tests() {
+        let ran = Command::new("python3")
+            .args(["-B", "-m", "unittest", "test_speed_check"])
+            .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../benches"))
+            .output()
+            .unwrap();
+        assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    }
+}
