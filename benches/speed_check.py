@@ -304,6 +304,14 @@ def describe_program(program: Program) -> Json:
     }
 
 
+def format_ratio(figure: Json, label: str) -> str:
+    """The ratio to an earlier program, with its noise. One round says nothing about the noise."""
+    ratio = f"{figure['ratios'][label]:.2f}"
+    if len(figure["rounds"][label]) == 1:
+        return ratio
+    return f"{ratio} +-{figure['noise'][label]:.2f}"
+
+
 def format_table(summary: Json) -> str:
     """A line for each figure, with each program's median, and the first program's ratio to each other one."""
     labels = list(summary["programs"])
@@ -316,7 +324,7 @@ def format_table(summary: Json) -> str:
             ratios = ["-"] * len(earlier_labels)
         else:
             medians = [format_value(figure["medians"][label]) for label in labels]
-            ratios = [f"{figure['ratios'][label]:.2f} +-{figure['noise'][label]:.2f}" for label in earlier_labels]
+            ratios = [format_ratio(figure, label) for label in earlier_labels]
         rows.append([figure["title"], *medians, *ratios, f"{figure['tolerance']:.0%}", figure["verdict"]])
 
     title_width, *widths = (max(map(len, column)) for column in zip(*rows, strict=True))
