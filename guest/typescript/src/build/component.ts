@@ -92,7 +92,7 @@ function warnOfCaught(built: Uint8Array): void {
  */
 function noteInputs(built: Uint8Array, code: string, places: Places): void {
   const hash = (data: Uint8Array | string) => createHash("sha256").update(data).digest("hex");
-  const files = ["build", "engine"].flatMap((folder) => readdirSync(join(LIBRARY, folder)).map((name) => join(LIBRARY, folder, name)));
+  const files = ["build", "build/wasm", "engine"].flatMap((folder) => readdirSync(join(LIBRARY, folder)).map((name) => join(LIBRARY, folder, name)));
   const tools = [WIT, ...files.filter((file) => /\/\w+\.ts$/.test(file)).sort()].map((file) => hash(readFileSync(file)));
   const inputs = [tools, hash(code), places.files, [...places.renamed], hash(Buffer.from(places.table.buffer))];
   writeFileSync(".telegraft/inputs", `${hash(built)} ${hash(JSON.stringify(inputs))}`);

@@ -10,7 +10,7 @@
 
 import { CORE, CORE_FUNC, CORE_MEMORY, CORE_PREAMBLE, Reader, importsOf, join, list, name, number } from "./binary.js";
 import { section, sectionsOf, sized, unexpected, type Bytes, type Section } from "./binary.js";
-import { encoderModule } from "./encoder.js";
+import { encoderModule } from "./wasm/encoder.js";
 import { mailboxIn, withBareValues } from "./internals.js";
 
 export const COMPONENT = { coreModule: 1, coreInstance: 2, component: 4, instance: 5, alias: 6, type: 7, canon: 8, import: 10 };

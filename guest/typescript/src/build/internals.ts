@@ -4,9 +4,9 @@
 import { readFileSync } from "node:fs";
 
 import { MARKS } from "../engine/mailbox.js";
-import { call, exit, i32, isZero, locals, when } from "./assembly.js";
+import { call, exit, i32, isZero, locals, when } from "./wasm/assembly.js";
 import { CORE, Reader, importsOf, join, list, number, sectionsOf, sized, unexpected } from "./binary.js";
-import { DOUBLE_ADDEND } from "./encoder.js";
+import { DOUBLE_ADDEND } from "./wasm/encoder.js";
 import { Mistake } from "./mistake.js";
 
 export const VERSION = "0.5.0";

@@ -1,4 +1,4 @@
-// Encodes messages with the Wasm code of `build/encoder.ts`, which takes a tenth of the fuel that any JavaScript would.
+// Encodes messages with the Wasm code of `build/wasm/encoder.ts`, which takes a tenth of the fuel that any JavaScript would.
 
 import { ScalarType, type DescField, type DescMessage, type DescOneof } from "@bufbuild/protobuf";
 import { FeatureSet_FieldPresence } from "@bufbuild/protobuf/wkt";

@@ -1,4 +1,4 @@
-// What the build finds in the engine's memory, and what `encoder.ts` and the Wasm code in `build/encoder.ts` agree on.
+// What the build finds in the engine's memory, and what `encoder.ts` and the Wasm code in `build/wasm/encoder.ts` agree on.
 
 /** The warnings of the top level are the byte 1, this text, their own text, and the byte 2. */
 export const CAUGHT = "telegraft:caught";

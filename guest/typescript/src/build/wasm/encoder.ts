@@ -5,13 +5,13 @@
 // The functions take the address `out` at which they write, and return the address after that, or 0 if they give up. `buffer` is the
 // address of the buffer's address and size. The buffer moves when it grows, so a *mark* is an offset in it.
 
-import { Item, Kind, Mode, Slot } from "../engine/mailbox.js";
+import { Item, Kind, Mode, Slot } from "../../engine/mailbox.js";
 import { F64, I32, I64, call, copy, exit, func, i32, i64, increase, locals, repeatWhile, select, set, when, type Code } from "./assembly.js";
 import { add, and, eq, greater, isZero, less, mul, ne, or, shiftLeft, shiftRight, sub } from "./assembly.js";
 import { add64, eq64, greater64, isZero64, or64, shiftLeft64, shiftRight64, shiftSigned64, xor64 } from "./assembly.js";
 import { bitsOfDouble, bitsOfFloat, doubleOfBits, eqDouble, narrow, toDouble, toFloat, truncate, widen, widenSigned } from "./assembly.js";
 import { load, load16, load64, loadByte, store, store64, storeByte } from "./assembly.js";
-import { CORE, CORE_FUNC, CORE_MEMORY, CORE_PREAMBLE, join, name, section, sized } from "./binary.js";
+import { CORE, CORE_FUNC, CORE_MEMORY, CORE_PREAMBLE, join, name, section, sized } from "../binary.js";
 
 // The layout of values in QuickJS-ng 0.16 for 32 bits, from its `quickjs.h` and `quickjs.c`. A value has 8 bytes: a number or an
 // address, and then a tag. Any other tag is part of a double, from whose bits `DOUBLE_ADDEND` was subtracted.
