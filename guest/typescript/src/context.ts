@@ -1,6 +1,7 @@
 // What a call knows about its log entry and its caller.
 
 import { Failure } from "./failure.js";
+import { shortcuts } from "./shortcuts.js";
 
 const TAIL = (1n << 62n) - 1n;
 
@@ -60,6 +61,20 @@ export class Caller {
   }
 }
 
+/** The cases of `caller-kind` in `wit/machine.wit`. */
+const HOST_KINDS: CallerKind[] = ["anonymous", "certificate", "token"];
+
+/** A caller as `build/wasm/exports.ts` passes it. `claims` has each name followed by its value. */
+type HostCaller = [principal: string, kindIndex: number, roles: string[], claims: string[]];
+
+function callerFrom({ 0: principal, 1: kindIndex, 2: roles, 3: namesAndValues }: HostCaller): Caller {
+  const claims: [string, string][] = [];
+  for (let at = 0; at < namesAndValues.length; at += 2) {
+    claims.push([namesAndValues[at], namesAndValues[at + 1]]);
+  }
+  return new Caller({ principal, kind: HOST_KINDS[kindIndex], roles, claims });
+}
+
 /** The context of a log entry: the same on every replica. */
 export class Context {
   /** The index of the entry in the machine's log. */
@@ -68,7 +83,8 @@ export class Context {
   timeUs: bigint;
   /** Two numbers of 64 bits, drawn by the leader: the only source of randomness. Both are 0 in some reads. */
   entropy: [bigint, bigint];
-  #caller: Caller | undefined;
+  /** Many functions never ask for their caller, so a `HostCaller` is converted only then. */
+  #caller: Caller | HostCaller | undefined;
   #idsDrawn = 0n;
 
   constructor(index: bigint, timeUs: bigint, entropy: [bigint, bigint], caller?: Caller) {
@@ -80,6 +96,9 @@ export class Context {
 
   /** Who made this write or read. */
   caller(): Caller {
+    if (Array.isArray(this.#caller)) {
+      this.#caller = callerFrom(this.#caller);
+    }
     return this.#caller ?? new Caller();
   }
 
@@ -101,17 +120,23 @@ export class Context {
    * plus the number of the id within the entry.
    */
   *ids(): Generator<string, never> {
-    const milliseconds = BigInt.asUintN(48, this.timeUs / 1000n);
-    const fraction = ((this.timeUs % 1000n) * 4096n) / 1000n;
-    const head = (milliseconds << 16n) | (7n << 12n) | fraction;
-    const [high, low] = this.entropy;
-    const first = mix(high ^ mix(low));
+    const { timeUs, entropy } = this;
+    const high = entropy[0];
+    const low = entropy[1];
     for (;;) {
-      const tail = (first + this.#idsDrawn++) & TAIL;
-      const digits = ((head << 64n) | (1n << 63n) | tail).toString(16).padStart(32, "0");
-      yield withHyphens(digits);
+      const number = this.#idsDrawn++;
+      yield shortcuts.id(timeUs, high, low, number) ?? idOf(timeUs, high, low, number);
     }
   }
+}
+
+/** The id with this number within an entry: see `Context.ids`. */
+export function idOf(timeUs: bigint, entropyHigh: bigint, entropyLow: bigint, number: bigint): string {
+  const milliseconds = BigInt.asUintN(48, timeUs / 1000n);
+  const fraction = ((timeUs % 1000n) * 4096n) / 1000n;
+  const head = (milliseconds << 16n) | (7n << 12n) | fraction;
+  const tail = (mix(entropyHigh ^ mix(entropyLow)) + number) & TAIL;
+  return withHyphens(((head << 64n) | (1n << 63n) | tail).toString(16).padStart(32, "0"));
 }
 
 /** The usual form of a UUID with these 32 digits. */

@@ -3,7 +3,7 @@
 import { mix, withHyphens, type Context } from "./context.js";
 import { UsageError, noted } from "./failure.js";
 
-interface Call {
+export interface Call {
   context: Context;
   isRead: boolean;
   /** The state of the generator, once the call has drawn a number. */

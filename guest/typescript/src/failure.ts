@@ -21,7 +21,8 @@ export const STATUS_CODES = [
   "UNAUTHENTICATED",
 ] as const;
 
-const CODES = [
+/** In the order of `failure-code` in `wit/machine.wit`. */
+export const CODES = [
   "INVALID_ARGUMENT",
   "NOT_FOUND",
   "ALREADY_EXISTS",

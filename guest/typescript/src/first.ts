@@ -3,10 +3,25 @@
 const TOKEN = /(--[^\n]*|\/\*[^]*?(?:\*\/|$))|'[^']*'?|"[^"]*"?|`[^`]*`?|\[[^\]]*\]?|[\w$:@\x80-\uffff]+|[^\s;]/g;
 const WITHOUT_LIMIT = ["limit", "values", "into", "update", "delete"];
 
+/** What `limited` returns, for the statements of `prepareLimited`. The engine finds a literal in an object without reading its text. */
+const prepared: Record<string, string | undefined> = Object.create(null);
+
+/** Does the work of `limited` for these texts now, so that no call has to. */
+export function prepareLimited(statements: string[]): void {
+  for (const sql of statements) {
+    prepared[sql] = withLimit(sql);
+  }
+}
+
 /** A SELECT with `LIMIT 1`. Any other statement is unchanged, and so is one that has its own LIMIT. */
 export function limited(sql: string): string {
-  // The usual statements need no tokens, which cost much fuel. The store explains a text that is none.
-  if (typeof sql !== "string" || "IUD".includes(sql[0]) || sql.endsWith(" LIMIT 1")) {
+  // The store explains a statement that is no text.
+  return typeof sql === "string" ? (prepared[sql] ?? withLimit(sql)) : sql;
+}
+
+function withLimit(sql: string): string {
+  // The usual statements need no tokens, which cost much fuel.
+  if ("IUD".includes(sql[0]) || sql.endsWith(" LIMIT 1")) {
     return sql;
   }
   const lower = sql.toLowerCase();

@@ -1,17 +1,17 @@
 // A module: the dispatch from methods to functions, and its migrations. The functions access the store only through `Store`, so
 // they also run natively: `testing.ts` replaces the host.
 
-import { fromBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, FileRegistry } from "@bufbuild/protobuf";
 import { EmptySchema } from "@bufbuild/protobuf/wkt";
 
 import { BACKFILL_ALARM, Backfill, Backfills } from "./backfills.js";
 import type { Context } from "./context.js";
 import { declarationOf } from "./declared/methods.js";
+import { decode } from "./decode.js";
 import { AlarmSchema, LINEARIZABLE_OPTION, SelectionSchema, StreamStepSchema, calleesOf, type Callee } from "./descriptors.js";
 import { isLinearizable, isQuery, isStream, methodsOf, registryOf, runsInSteps, withInternal } from "./descriptors.js";
 import { encode } from "./encode.js";
-import { enter } from "./entry.js";
+import { enter, type Call } from "./entry.js";
 import { Failure, NOT_YET, StoreError, UsageError } from "./failure.js";
 import { hostRequest, type HttpRequest } from "./http.js";
 import { MigrationRecords, checkMigrationNames } from "./migration-records.js";
@@ -371,7 +371,7 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
 
   /** Migrates the tables from `fromSchema` (undefined: the store is empty) to this module's schema. */
   init(store: Store, context: Context, fromSchema?: number): void {
-    this.#guarded(context, false, () => {
+    this.#migrate(context, () => {
       const appliedCount = fromSchema ?? 0;
       const records = new MigrationRecords(store, this.name, this.#migrations);
       const order = records.runOrder(appliedCount);
@@ -400,7 +400,7 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
 
   /** Migrates the tables back from this module's schema to an earlier one. */
   downgrade(store: Store, context: Context, toSchema: number): void {
-    this.#guarded(context, false, () => {
+    this.#migrate(context, () => {
       if (toSchema < 1 || toSchema >= this.schema) {
         const problem = `a downgrade goes from schema ${this.schema} to an earlier one, not to schema ${toSchema}`;
         throw new Failure("FAILED_PRECONDITION", problem);
@@ -421,17 +421,34 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
 
   /** Applies one command, bytes in and bytes out; throws only `Failure`. */
   apply(store: Store, context: Context, path: string, request: Uint8Array): Uint8Array {
-    return this.#guarded(context, false, () => this.#answer(false, store, context, path, request));
+    return this.#call(false, store, context, path, request);
   }
 
   /** Answers one query, bytes in and bytes out; throws only `Failure`. */
   read(store: Store, context: Context, path: string, request: Uint8Array): Uint8Array {
-    return this.#guarded(context, true, () => this.#answer(true, store, context, path, request));
+    return this.#call(true, store, context, path, request);
   }
 
-  #answer(isQuery: boolean, store: Store, context: Context, path: string, bytes: Uint8Array): Uint8Array {
+  /** Like `#migrate`, but without a closure, which would cost a sixth of the fuel of an empty call. */
+  #call(isQuery: boolean, store: Store, context: Context, path: string, bytes: Uint8Array): Uint8Array {
+    const before = this.#begin(context, isQuery);
+    try {
+      const method = this.#methods.get(path);
+      const isOrdinary = method?.isQuery === isQuery && !method.runsInSteps;
+      const reply = isOrdinary ? this.#run(method, store, context, bytes) : this.#answerHost(isQuery, store, context, path, bytes);
+      this.afterCall(true);
+      return reply;
+    } catch (error) {
+      throw this.#failureFor(error);
+    } finally {
+      this.#end(before);
+    }
+  }
+
+  /** Answers one of the methods that only the host calls. */
+  #answerHost(isQuery: boolean, store: Store, context: Context, path: string, bytes: Uint8Array): Uint8Array {
     if (path === ON_ALARM && !isQuery) {
-      const alarm = fromBinary(AlarmSchema, bytes) as unknown as Alarm;
+      const alarm = decode(AlarmSchema, bytes) as Alarm;
       const lastMigration = () => new MigrationRecords(store, this.name, this.#migrations).runOrder(this.schema).at(-1);
       const backfills = alarm.name === BACKFILL_ALARM && this.#backfillsOf(lastMigration(), store, context);
       if (backfills) {
@@ -449,24 +466,11 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
       finished(this.#entered(this.#handler(handler))(store, context, value as never, result as never), handler);
       return new Uint8Array();
     }
-    const method = this.#methods.get(path);
-    if (method?.isQuery !== isQuery || method.runsInSteps) {
-      if (path === ON_STREAM) {
-        return this.#runStep(isQuery, store, context, fromBinary(StreamStepSchema, bytes) as unknown as StreamStep);
-      }
-      const kind = isQuery ? "queries" : "commands";
-      throw new Failure("UNIMPLEMENTED", `module ${this.name} has no method "${path.slice(0, 128)}" among its ${kind}`);
+    if (path === ON_STREAM) {
+      return this.#runStep(isQuery, store, context, decode(StreamStepSchema, bytes) as StreamStep);
     }
-    running.method = method;
-    try {
-      return this.#run(method, store, context, bytes);
-    } catch (error) {
-      if (error === NOT_YET) {
-        // The host knows that the read waits, and ignores the reply.
-        return new Uint8Array();
-      }
-      throw error;
-    }
+    const kind = isQuery ? "queries" : "commands";
+    throw new Failure("UNIMPLEMENTED", `module ${this.name} has no method "${path.slice(0, 128)}" among its ${kind}`);
   }
 
   #runStep(isQuery: boolean, store: Store, context: Context, step: StreamStep): Uint8Array {
@@ -497,21 +501,24 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
   }
 
   #run(method: Method, store: Store, context: Context, bytes: Uint8Array): Uint8Array {
+    running.method = method;
     if (method.isInternal && context.caller().machine === undefined) {
       throw new Failure("PERMISSION_DENIED", `${method.name} is internal: only a machine can call it`);
     }
     this.beforeHandler(method.handler);
     const request = requestOf(method, bytes);
-    if (this.#before) {
-      this.#runBefore(store, context, { method: method.key, request, isQuery: method.isQuery, isInternal: method.isInternal });
-      this.beforeHandler(method.handler);
-    }
-    const reply = finished(method.handler(store, context, request), method.name);
     try {
-      return encode(method.answer, reply ?? {});
+      if (this.#before) {
+        this.#runBefore(store, context, { method: method.key, request, isQuery: method.isQuery, isInternal: method.isInternal });
+        this.beforeHandler(method.handler);
+      }
+      return replyOf(method, method.handler(store, context, request));
     } catch (error) {
-      // The function has returned, so no stack shows it.
-      throw error instanceof UsageError ? new UsageError(`the reply of ${method.name} is wrong: ${error.message}`) : error;
+      if (error === NOT_YET) {
+        // The host knows that the read waits, and ignores the reply.
+        return new Uint8Array();
+      }
+      throw error;
     }
   }
 
@@ -520,42 +527,67 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     return handler;
   }
 
-  #guarded<T>(context: Context, isRead: boolean, run: () => T): T {
-    const before = enter({ context, isRead });
+  /** Runs migrations as a call. Throws only `Failure`. */
+  #migrate(context: Context, run: () => void): void {
+    const before = this.#begin(context, false);
+    try {
+      run();
+      this.afterCall(true);
+    } catch (error) {
+      throw this.#failureFor(error);
+    } finally {
+      this.#end(before);
+    }
+  }
+
+  /** Makes this the running call, and returns the one before. */
+  #begin(context: Context, isRead: boolean): Call | undefined {
     running.module = this;
     running.context = context;
-    try {
-      const result = run();
-      this.afterCall(true);
-      return result;
-    } catch (error) {
-      if (error instanceof Failure) {
-        throw error;
-      }
-      this.log("error", this.explain(error));
-      if (error instanceof StoreError) {
-        // Entries are applied sequentially, so a violated constraint or an invalid statement is a bug of the module, never
-        // a race; only a size depends on the caller.
-        throw error.kind === "too-large"
-          ? new Failure("RESOURCE_EXHAUSTED", `too large for the store: ${error.message}`)
-          : new Failure("INTERNAL", `the store refused: ${error.kind}: ${error.message}`);
-      }
-      const what = error instanceof UsageError ? `: ${error.message}` : ` with ${(error as Error)?.name ?? typeof error}`;
-      // Tests show the cause.
-      throw Object.assign(new Failure("INTERNAL", `the module failed${what}; \`telegraft logs\` says where`), { cause: error });
-    } finally {
-      this.afterCall(false);
-      enter(before);
-      running.module = running.context = running.method = undefined;
+    return enter({ context, isRead });
+  }
+
+  #end(before: Call | undefined): void {
+    this.afterCall(false);
+    enter(before);
+    running.module = running.context = running.method = undefined;
+  }
+
+  /** The failure of a call that has thrown this error. Logs any error that is no `Failure`. */
+  #failureFor(error: unknown): Failure {
+    if (error instanceof Failure) {
+      return error;
     }
+    this.log("error", this.explain(error));
+    if (error instanceof StoreError) {
+      // Entries are applied sequentially, so a violated constraint or an invalid statement is a bug of the module, never
+      // a race; only a size depends on the caller.
+      return error.kind === "too-large"
+        ? new Failure("RESOURCE_EXHAUSTED", `too large for the store: ${error.message}`)
+        : new Failure("INTERNAL", `the store refused: ${error.kind}: ${error.message}`);
+    }
+    const what = error instanceof UsageError ? `: ${error.message}` : ` with ${(error as Error)?.name ?? typeof error}`;
+    // Tests show the cause.
+    return Object.assign(new Failure("INTERNAL", `the module failed${what}; \`telegraft logs\` says where`), { cause: error });
   }
 }
 
 function requestOf(method: Method, bytes: Uint8Array): object {
   try {
-    return fromBinary(method.input, bytes);
+    return decode(method.input, bytes);
   } catch (error) {
     throw new Failure("INVALID_ARGUMENT", `the request is malformed: ${(error as Error).message}`);
+  }
+}
+
+/** The bytes for what a method's function has returned. */
+function replyOf(method: Method, returned: unknown): Uint8Array {
+  const reply = finished(returned, method.name);
+  try {
+    return encode(method.answer, reply ?? {});
+  } catch (error) {
+    // The function has returned, so no stack shows it.
+    throw error instanceof UsageError ? new UsageError(`the reply of ${method.name} is wrong: ${error.message}`) : error;
   }
 }
 

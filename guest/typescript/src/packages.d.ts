@@ -11,25 +11,6 @@ declare module "telegraft-module" {
   export default module;
 }
 
-declare module "telegraft:machine/store@0.2.0" {
-  export interface Tagged {
-    tag: string;
-    val?: bigint | number | string | Uint8Array;
-  }
-  export function execute(sql: string, params: Tagged[]): bigint;
-  /** The values have no tags: see `build/internals.ts`. */
-  export function query(sql: string, params: Tagged[]): { columns: string[]; values: (null | Required<Tagged>["val"])[] };
-}
-
-/** Not the host's: see `build/flatten.ts`. */
-declare module "telegraft:machine/encoder@0.2.0" {
-  export function encode(): Uint8Array;
-}
-
-declare module "telegraft:machine/log@0.2.0" {
-  export function write(level: string, message: string): void;
-}
-
 declare module "telegraft:machine/events@0.2.0" {
   export function emit(topic: string, payload: Uint8Array): void;
   export function follow(topic: string, other: string): void;

@@ -3,8 +3,9 @@
 // The value of a callback is JSON: `value` is the author's (see `values.ts`), `method` is the path of a machine's method, which
 // gives the reply its type, and `inParts` says that the handler takes an `HttpPart`.
 
-import { fromBinary, type DescMessage } from "@bufbuild/protobuf";
+import type { DescMessage } from "@bufbuild/protobuf";
 
+import { decode } from "./decode.js";
 import { CallResultSchema } from "./descriptors.js";
 import { STATUS_CODES, type StatusCode } from "./failure.js";
 import { HttpResponse } from "./http.js";
@@ -61,7 +62,7 @@ export function contentOfCallback({ value }: Callback): { value: unknown } & Res
 
 /** The handler's name in a `telegraft.v1.CallResult`, and its arguments. `replyOf` finds the type of a method's reply. */
 export function readResult(bytes: Uint8Array, replyOf: (method: string) => DescMessage): { handler: string; value: unknown; result: object } {
-  const decoded = fromBinary(CallResultSchema, bytes) as unknown as Ended & Callback & Outcome & { offset: bigint };
+  const decoded = decode(CallResultSchema, bytes) as Ended & Callback & Outcome & { offset: bigint };
   const { id, failures, handler, response, reply = new Uint8Array(), failure, part = new Uint8Array(), offset } = decoded;
   const { value, method = "", inParts } = contentOfCallback(decoded);
   if (inParts && !response && !failure) {
@@ -73,7 +74,7 @@ export function readResult(bytes: Uint8Array, replyOf: (method: string) => DescM
   } else if (response) {
     outcome = { response: new HttpResponse(response.status, response.headers, response.body) };
   } else {
-    outcome = { reply: fromBinary(replyOf(method), reply) };
+    outcome = { reply: decode(replyOf(method), reply) };
   }
   const result = { id, failures, ...outcome };
   return { handler, value, result: inParts ? lastPart(result as HttpResult, offset) : result };

@@ -97,7 +97,9 @@ export abstract class Store {
   first<R extends object = Row>(sql: string, ...params: Param[]): R | undefined;
   first(sql: string, ...params: Param[]): Row | undefined;
   first(sql: string, ...params: Param[]): Row | undefined {
-    return this.query(limited(sql), ...params)[0];
+    // Spreading the parameters would cost several times the fuel.
+    params.unshift(limited(sql));
+    return (Reflect.apply(this.query, this, params) as Row[])[0];
   }
 
   /** Emits an event for those who watch `topic`: a Uint8Array of at most 1 MiB. For a streaming method, use `Method.emit`. */

@@ -1,6 +1,8 @@
 // Conversions between texts, bytes, and *binary strings*, which have one character for each byte. A loop over bytes costs much fuel
 // in an interpreter, so these use the engine's own functions.
 
+import { shortcuts } from "./shortcuts.js";
+
 /** The `lib` in a project's `tsconfig.json` may lack this conversion. */
 const Bytes = Uint8Array as unknown as { fromBase64(text: string): Uint8Array<ArrayBuffer> };
 
@@ -12,7 +14,7 @@ export function utf8(text: string): string {
 
 /** The length of a text in UTF-8 bytes, as limits count it. */
 export function byteLength(text: string): number {
-  return utf8(text).length;
+  return shortcuts.byteLength(text) ?? utf8(text).length;
 }
 
 export function toBytes(binary: string): Uint8Array<ArrayBuffer> {

@@ -4,8 +4,8 @@ export type Bytes = Uint8Array | number[];
 export type Section = { id: number; content: Uint8Array };
 
 /** The ids of a core module's sections. */
-export const CORE = { type: 1, import: 2, function: 3, memory: 5, export: 7, code: 10, data: 11 };
-export const [CORE_FUNC, CORE_MEMORY] = [0, 2];
+export const CORE = { type: 1, import: 2, function: 3, table: 4, memory: 5, global: 6, export: 7, element: 9, code: 10, data: 11 };
+export const [CORE_FUNC, CORE_TABLE, CORE_MEMORY] = [0, 1, 2];
 export const CORE_PREAMBLE = Buffer.from("\0asm\x01\0\0\0");
 
 export function unexpected(what: string): never {
@@ -66,10 +66,27 @@ export function sectionsOf(bytes: Uint8Array): Section[] {
   return sections;
 }
 
+/** A reader of the list in a core module's section. The list is empty if the module lacks the section. */
+export function readerOf(module: Uint8Array, id: number): Reader {
+  return new Reader(sectionsOf(module).find((it) => it.id === id)?.content ?? list([]));
+}
+
+/** A core module in which some sections have another content. `contents` has those by their ids. */
+export function withSections(module: Uint8Array, contents: Record<number, Bytes>): Uint8Array {
+  return join(CORE_PREAMBLE, ...sectionsOf(module).map(({ id, content }) => join([id], sized(contents[id] ?? content))));
+}
+
+/** The index of each export of a core module, by its name. */
+export function exportsOf(module: Uint8Array): Map<string, number> {
+  const reader = readerOf(module, CORE.export);
+  const exports = reader.list(() => ({ field: reader.name(), kind: reader.byte(), index: reader.number() }));
+  return new Map(exports.map(({ field, index }) => [field, index]));
+}
+
 /** The functions that a core module imports, with their encoded types. */
 export function importsOf(module: Uint8Array): { from: string; field: string; type: Uint8Array }[] {
-  const sections = sectionsOf(module);
-  const [types, imports] = [CORE.type, CORE.import].map((id) => new Reader(sections.find((it) => it.id === id)?.content ?? join([0])));
+  const types = readerOf(module, CORE.type);
+  const imports = readerOf(module, CORE.import);
   const signatures = types.list(() => types.raw(() => [types.byte(), types.sized(), types.sized()]));
   const limits = () => [imports.byte() & 1 && imports.number(), imports.number()];
   const others = [undefined, () => [imports.byte(), limits()], limits, () => [imports.byte(), imports.byte()]];

@@ -10,6 +10,7 @@ import { bundle } from "./bundle.js";
 import { flatten } from "./flatten.js";
 import { instrument } from "./instrument.js";
 import { VERSION, checkVersion } from "./internals.js";
+import { link } from "./link.js";
 import { load, loaderFor, scriptOf } from "./load.js";
 import { Mistake } from "./mistake.js";
 import { LIBRARY } from "./sources.js";
@@ -55,7 +56,7 @@ async function snapshot(code: string, places: Places, world: World): Promise<Uin
   }
   // The slow way explains a failure, and has what a script lacks, such as `await` at the top level.
   try {
-    return flatten(await componentized(source(BUNDLE.module)));
+    return link(flatten(await componentized(source(BUNDLE.module))));
   } catch (error) {
     const { message } = error as Error;
     if (message.includes(OTHER_WORLD)) {

@@ -4,18 +4,14 @@
 // takes the inner component, and replaces each foreign import, and each item made from one, with a stand-in at the same index. The
 // engine then gets core functions that trap; `engine/globals.ts` has replaced all that would call them.
 //
-// One import is the library's own, and its stand-in works: `encode`, which is in `encoder.ts`.
-//
 // Only what the pinned version of componentize-qjs writes is understood.
 
-import { CORE, CORE_FUNC, CORE_MEMORY, CORE_PREAMBLE, Reader, importsOf, join, list, name, number } from "./binary.js";
+import { CORE, CORE_FUNC, CORE_PREAMBLE, Reader, importsOf, join, list, name, number } from "./binary.js";
 import { section, sectionsOf, sized, unexpected, type Bytes, type Section } from "./binary.js";
-import { encoderModule } from "./wasm/encoder.js";
-import { mailboxIn, withBareValues } from "./internals.js";
 
 export const COMPONENT = { coreModule: 1, coreInstance: 2, component: 4, instance: 5, alias: 6, type: 7, canon: 8, import: 10 };
 export const SORT = { core: 0, func: 1, type: 3, instance: 5 };
-const CORE_INSTANCE = 0x12;
+export const CORE_INSTANCE = 0x12;
 const BOOL = 0x7f;
 
 /** The code of a function without locals that is only `unreachable`. */
@@ -37,14 +33,11 @@ function moduleWith(functions: StandIn[]): Uint8Array {
   );
 }
 
-/**
- * Rewrites the sections of the engine's component. The stand-ins are its first two core modules and its first core instance, and
- * `encode` adds two core instances where it is lowered. The others move up.
- */
+/** Rewrites the sections of the engine's component. The stand-ins are its first core module and instance, so the others move up. */
 class Rewriter {
   /** By the index of the core function. One that nothing imports has no parameters. */
   standIns = new Map<number, StandIn>();
-  modules: Uint8Array[] = [];
+  #modules: Uint8Array[] = [];
   /** For each core instance that is made of exports, the index of each function. */
   #coreInstances: Map<string, number>[] = [];
   #coreFuncs = 0;
@@ -52,30 +45,14 @@ class Rewriter {
   /** For each function, its name if it is foreign. */
   #foreignFuncs: (string | undefined)[] = [];
   #log = 0;
-  /** The old index of the first core instance after those of `encode`. */
-  #afterEncoder = Infinity;
-
-  #movedInstance(index: number): number {
-    return index + (index < this.#afterEncoder ? 1 : 3);
-  }
-
-  /** The sections that make `encode` the next core function. */
-  #encoder(memory: number, realloc: number): Bytes {
-    const first = this.#movedInstance(this.#coreInstances.length);
-    this.#afterEncoder = this.#coreInstances.length;
-    const engine = [join(name("memory"), [CORE_MEMORY], number(memory)), join(name("realloc"), [CORE_FUNC], number(realloc))];
-    const instances = [join([1], list(engine)), join([0, 1], list([join(name("engine"), [CORE_INSTANCE], number(first))]))];
-    const alias = join([SORT.core, CORE_FUNC, 1], number(first + 1), name("encode"));
-    return join(section(COMPONENT.coreInstance, instances), section(COMPONENT.alias, [alias]));
-  }
 
   /** The sections that replace one. `isForeign` says that it comes before the host's own imports and their types. */
   rewrite({ id, content }: Section, isForeign: boolean): Bytes[] {
     const reader = new Reader(content);
     switch (id) {
       case COMPONENT.coreModule:
-        this.modules.push(content);
-        return [[id], sized(withBareValues(content))];
+        this.#modules.push(content);
+        break;
       case COMPONENT.coreInstance:
         return reader.list(() => section(id, [this.#coreInstance(reader)]));
       case COMPONENT.alias:
@@ -101,7 +78,7 @@ class Rewriter {
     if (interfaceName.startsWith("telegraft:machine/log@")) {
       this.#log = this.#isForeignInstance.length;
     }
-    const isForeign = !interfaceName.startsWith("telegraft:") || interfaceName.startsWith("telegraft:machine/encoder@");
+    const isForeign = !interfaceName.startsWith("telegraft:");
     this.#isForeignInstance.push(isForeign);
     // The stand-in is an instance without exports.
     return isForeign ? section(COMPONENT.instance, [[1, 0]]) : section(COMPONENT.import, [reader.bytes.subarray(start, reader.at)]);
@@ -117,7 +94,7 @@ class Rewriter {
     }
     if (sort === SORT.core) {
       this.#coreFuncs += coreSort[0] === CORE_FUNC ? 1 : 0;
-      return alias(this.#movedInstance(instance), exported);
+      return alias(instance + 1, exported);
     }
     const isForeign = this.#isForeignInstance[instance];
     if (sort === SORT.func) {
@@ -132,12 +109,8 @@ class Rewriter {
   #canon(reader: Reader): Bytes {
     const [LIFT, LOWER, RESOURCE_DROP] = [0, 1, 3];
     // The options memory, realloc and post-return have an index.
-    const [MEMORY, REALLOC] = [3, 4];
-    const indexes: number[] = [];
-    const options = () => reader.list(() => {
-      const option = reader.byte();
-      indexes[option] = option >= MEMORY ? reader.number() : 0;
-    });
+    const MEMORY = 3;
+    const options = () => reader.list(() => reader.byte() >= MEMORY && reader.number());
     const [start, kind] = [reader.at, reader.byte()];
     let foreign: string | undefined;
     if (kind === LIFT) {
@@ -157,9 +130,6 @@ class Rewriter {
     if (!foreign) {
       return section(COMPONENT.canon, [reader.bytes.subarray(start, reader.at)]);
     }
-    if (foreign === "encode") {
-      return this.#encoder(indexes[MEMORY], indexes[REALLOC]);
-    }
     this.standIns.set(index, { type: join([0x60, 0, 0]) });
     return section(COMPONENT.alias, [join([SORT.core, CORE_FUNC, 1, 0], name(`${this.standIns.size - 1}`))]);
   }
@@ -173,25 +143,24 @@ class Rewriter {
     if (isOfExports) {
       return reader.bytes.subarray(start, reader.at);
     }
-    for (const { from, field, type } of importsOf(this.modules[module])) {
+    for (const { from, field, type } of importsOf(this.#modules[module])) {
       const func = this.#coreInstances[indexes.get(from) ?? -1]?.get(field) ?? -1;
       const standIn = this.standIns.get(func);
       if (standIn) {
         standIn.type = type;
       }
     }
-    return join([0], number(module + 2), list(items.map(({ key, sort, index }) => join(name(key), [sort], number(this.#movedInstance(index))))));
+    return join([0], number(module + 1), list(items.map(({ key, sort, index }) => join(name(key), [sort], number(index + 1)))));
   }
 }
 
-/** `change` may replace each core module. With `mailbox`, the snapshot need not have one, and the component cannot encode. */
-export function flatten(wrapped: Uint8Array, change = (module: Uint8Array) => module, mailbox?: number): Uint8Array {
+export function flatten(wrapped: Uint8Array): Uint8Array {
   const inner = sectionsOf(wrapped).find(({ id }) => id === COMPONENT.component)?.content ?? unexpected("no inner component");
-  const sections = sectionsOf(inner).map(({ id, content }) => ({ id, content: id === COMPONENT.coreModule ? change(content) : content }));
+  const sections = sectionsOf(inner);
   // The section before the first import of the host's has its type.
   const firstOwn = sections.findIndex(({ id, content }) => id === COMPONENT.import && Buffer.from(content).includes("telegraft:")) - 1;
   const rewriter = new Rewriter();
   const rewritten = sections.flatMap((it, at) => rewriter.rewrite(it, at < firstOwn));
-  const standIns = [moduleWith([...rewriter.standIns.values()]), encoderModule(mailbox ?? mailboxIn(rewriter.modules))];
-  return join(inner.subarray(0, 8), ...standIns.flatMap((it) => [[COMPONENT.coreModule], sized(it)]), section(COMPONENT.coreInstance, [[0, 0, 0]]), ...rewritten);
+  const standIns = moduleWith([...rewriter.standIns.values()]);
+  return join(inner.subarray(0, 8), [COMPONENT.coreModule], sized(standIns), section(COMPONENT.coreInstance, [[0, 0, 0]]), ...rewritten);
 }

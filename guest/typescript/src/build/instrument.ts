@@ -1,5 +1,5 @@
 // Adds the counters of `engine/watch.ts` to the functions and loops of the author's own files and to the loops of packages, and
-// makes the table of places.
+// makes the table of places. It also lists the author's texts that look like queries, for `first.ts`.
 
 import { parse, type AnyNode, type Function, type Node } from "acorn";
 
@@ -100,8 +100,16 @@ function locator(code: string): (offset: number) => { line: number; column: numb
   };
 }
 
-/** Finds the insertions for a bundle, in their order, and the sites of their counters (see `engine/watch.ts`). */
-function insertionsFor(code: string, places: Places): { insertions: Insertion[]; sites: (string | null)[] } {
+/** The text of a constant, if it begins like a query. */
+function queryIn(node: AnyNode): string | undefined {
+  const isPlainTemplate = node.type === "TemplateLiteral" && node.expressions.length === 0;
+  const text = isPlainTemplate ? node.quasis[0].value.cooked : node.type === "Literal" ? node.value : undefined;
+  return typeof text === "string" && /^\s*(select|with)\s/i.test(text) ? text : undefined;
+}
+
+/** Finds the insertions for a bundle, in their order, the sites of their counters (see `engine/watch.ts`), and the queries. */
+function insertionsFor(code: string, places: Places): { insertions: Insertion[]; sites: (string | null)[]; queries: string[] } {
+  const queries = new Set<string>();
   const [insertions, sites, locate] = [[] as Insertion[], [] as (string | null)[], locator(code)];
   for (const part of partsOf(code, places.files)) {
     const insert = (offset: number, text: string) => insertions.push({ offset: part.offset + offset, ...locate(part.offset + offset), text });
@@ -115,6 +123,10 @@ function insertionsFor(code: string, places: Places): { insertions: Insertion[];
       if (isInFunction && (node.type === "AwaitExpression" || (node.type === "ForOfStatement" && node.await))) {
         const why = "a call ends when its function returns, so use the synchronous form";
         throw new Mistake(`${placeOf(node)}: await is not available in a module's functions: ${why}`);
+      }
+      const query = part.isOwn ? queryIn(node) : undefined;
+      if (query) {
+        queries.add(query);
       }
       const body = isFunction || LOOPS.includes(node.type) ? (node as Function).body : undefined;
       for (const child of childrenOf(node)) {
@@ -136,7 +148,7 @@ function insertionsFor(code: string, places: Places): { insertions: Insertion[];
     const options = { ecmaVersion: "latest", allowImportExportEverywhere: true, allowAwaitOutsideFunction: true, preserveParens: true } as const;
     visit(parse(part.text, options), false);
   }
-  return { insertions: insertions.sort((a, b) => a.offset - b.offset), sites };
+  return { insertions: insertions.sort((a, b) => a.offset - b.offset), sites, queries: [...queries] };
 }
 
 function childrenOf(node: AnyNode): AnyNode[] {
@@ -159,10 +171,16 @@ function countersOf(sites: (string | null)[]): string {
   return `${names.map((name) => `var ${name};`).join("")}$telegraft.sites=${JSON.stringify(sites)};($telegraft.reset=()=>{${reset}})();`;
 }
 
+/** The statement that lists these queries. It is in ASCII like the rest of the bundle, so that no character counts as a line's end. */
+function queryListOf(queries: string[]): string {
+  const escape = (character: string): string => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
+  return `$telegraft.queries=${JSON.stringify(queries).replace(/[^ -~]/g, escape)};`;
+}
+
 /** The bundle with the counters, and its places. */
 export function instrument(code: string, map: SourceMap): { code: string; places: Places } {
   const places = placesOf(code, map);
-  const { insertions, sites } = insertionsFor(code, places);
+  const { insertions, sites, queries } = insertionsFor(code, places);
   const { table } = places;
   let [next, shift] = [0, 0];
   for (let at = 0; at < table.length; at += 4) {
@@ -174,5 +192,5 @@ export function instrument(code: string, map: SourceMap): { code: string; places
     table[at + 1] += shift;
   }
   const parts = insertions.map(({ offset, text }, at) => code.slice(insertions[at - 1]?.offset ?? 0, offset) + text);
-  return { code: countersOf(sites) + parts.join("") + code.slice(insertions.at(-1)?.offset ?? 0), places };
+  return { code: queryListOf(queries) + countersOf(sites) + parts.join("") + code.slice(insertions.at(-1)?.offset ?? 0), places };
 }

@@ -5,8 +5,9 @@
 
 import { createHash } from "node:crypto";
 
-import { CORE, CORE_FUNC, CORE_PREAMBLE, Reader, join, list, number, sectionsOf, sized, type Bytes } from "./binary.js";
+import { CORE_FUNC, Reader, sectionsOf } from "./binary.js";
 import { COMPONENT, SORT, flatten } from "./flatten.js";
+import { link } from "./link.js";
 import type { World } from "./world.js";
 
 // The types of Node.js lack this.
@@ -18,11 +19,8 @@ declare const WebAssembly: {
 type Func = (...values: number[]) => number;
 type Memory = { buffer: ArrayBuffer };
 
-const INTERFACES = ["alarms", "calls", "encoder", "events", "log", "settings", "store"];
+const INTERFACES = ["alarms", "calls", "events", "log", "settings", "store"];
 const DESCRIBE = "telegraft:machine/machine@0.2.0#describe";
-const PAGE_BYTES = 1 << 16;
-/** Maximum number of a snapshot's data segments, as with componentize-qjs. */
-const SEGMENTS_MAX = 10_000;
 
 /** The source of the empty engine. */
 export function loaderFor({ isReversible, imports }: World): string {
@@ -107,37 +105,6 @@ function instantiate(component: Uint8Array, lower: (name: string, memory: Memory
   return Object.assign({}, ...instances);
 }
 
-/** The data segments of a memory. They leave out the longest runs of zeros. */
-function segmentsOf(memory: Uint8Array): Bytes[] {
-  const words = new Int32Array(memory.buffer);
-  for (let gap = 4; ; gap *= 2) {
-    const runs: [number, number][] = [];
-    for (let at = 0; at < words.length; at++) {
-      const last = words[at] === 0 ? undefined : (runs.at(-1) ?? [0, -Infinity]);
-      if (last && at - last[1] < gap) {
-        last[1] = at + 1;
-      } else if (last) {
-        runs.push([at, at + 1]);
-      }
-    }
-    if (runs.length <= SEGMENTS_MAX) {
-      // An address is signed, so its last byte is 0.
-      const address = (at: number) => [0x41, ...number(at).map((byte) => byte | 128), 0, 0x0b];
-      return runs.map(([start, end]) => join([0], address(start * 4), sized(memory.subarray(start * 4, end * 4))));
-    }
-  }
-}
-
-/** Gives the core module that has the memory this content. */
-function withMemory(module: Uint8Array, memory: Uint8Array): Uint8Array {
-  const sections = sectionsOf(module);
-  if (!sections.some(({ id }) => id === CORE.memory)) {
-    return module;
-  }
-  const own = { [CORE.memory]: list([[0, ...number(memory.length / PAGE_BYTES)]]), [CORE.data]: list(segmentsOf(memory)) };
-  return join(CORE_PREAMBLE, ...sections.map(({ id, content }) => join([id], sized(own[id] ?? content))));
-}
-
 /** The component of an empty `engine` that has loaded a script, or why it has not. */
 export function load(engine: Uint8Array, script: string): Uint8Array | string {
   const source = Buffer.from(script);
@@ -152,9 +119,10 @@ export function load(engine: Uint8Array, script: string): Uint8Array | string {
     new Int32Array(memory.buffer, third, 3).set([1, place, source.length]);
   };
   try {
-    const exports = instantiate(flatten(engine, undefined, 0), lower);
+    const component = flatten(engine);
+    const exports = instantiate(component, lower);
     (exports[`cabi_post_${DESCRIBE}`] as Func)((exports[DESCRIBE] as Func)());
-    return flatten(engine, (module) => withMemory(module, new Uint8Array((exports.memory as Memory).buffer)));
+    return link(component, new Uint8Array((exports.memory as Memory).buffer));
   } catch (error) {
     return String(error);
   }

@@ -13,8 +13,8 @@ export interface World {
   imports: string[];
 }
 
-/** The library's own interface (see `flatten.ts`) and the world `engine`, to be appended to `machine.wit`. */
+/** The world `engine`, to be appended to `machine.wit`. */
 export function engineWit({ isReversible, imports }: World): string {
-  const items = [`include ${isReversible ? "reversible-" : ""}state-machine;`, ...["encoder", ...imports].map((name) => `import ${name};`)];
-  return `\ninterface encoder { encode: func() -> list<u8>; }\nworld engine { ${items.join(" ")} }\n`;
+  const items = [`include ${isReversible ? "reversible-" : ""}state-machine;`, ...imports.map((name) => `import ${name};`)];
+  return `\nworld engine { ${items.join(" ")} }\n`;
 }

@@ -6,65 +6,25 @@ import { cancel, set } from "telegraft:machine/alarms@0.2.0";
 import { http, write } from "telegraft:machine/calls@0.2.0";
 import { emit, follow, unfollow } from "telegraft:machine/events@0.2.0";
 import { get } from "telegraft:machine/settings@0.2.0";
-import { execute, query, type Tagged } from "telegraft:machine/store@0.2.0";
 
 import main from "telegraft-module";
 import { Caller, Context, type CallerFields } from "../context.js";
+import { decodeWith } from "../decode.js";
 import { encodeWith } from "../encode.js";
-import { Failure, STATUS_CODES, StoreError, UsageError, forget, isStatus, type StoreErrorKind } from "../failure.js";
+import { CODES, Failure, STATUS_CODES, UsageError, forget, isStatus } from "../failure.js";
 import { Module } from "../module.js";
+import { shortcuts } from "../shortcuts.js";
 import { Store, type Callback, type HostRequest, type Param, type Row, type Value } from "../store.js";
 import { reportCaught } from "./caught.js";
 import { show } from "./console.js";
+import { decoderFor } from "./decoder.js";
 import { encoderFor } from "./encoder.js";
+import { Slot, mailbox, type Answer } from "./mailbox.js";
 import { beginOutputs, checkOutput, checkRequest, checkWrite } from "./outputs.js";
 import { INSTEAD } from "./refusals.js";
 import { messagesOf, prepareSnapshot } from "./snapshot.js";
-import { beginCall, gotValues, locate, log, watchHandlers } from "./watch.js";
-
-const INTEGER_MIN = -(1n << 63n);
-const INTEGER_MAX = (1n << 63n) - 1n;
-
-/** A text for the host. The bindings trap on anything else, also on half of a surrogate pair. */
-function text(given: string): string {
-  if (typeof given !== "string") {
-    throw new UsageError(`a statement, a topic or a name is ${typeof given}: want string`);
-  }
-  return given.toWellFormed();
-}
-
-function value(param: Param): Tagged {
-  switch (typeof param) {
-    case "string":
-      return { tag: "text", val: param.toWellFormed() };
-    case "bigint":
-      if (param < INTEGER_MIN || param > INTEGER_MAX) {
-        throw new StoreError("invalid", `the parameter ${param} is beyond SQLite's integers, which have 64 bits`);
-      }
-      return { tag: "integer", val: param };
-    case "number":
-      return Number.isSafeInteger(param) ? { tag: "integer", val: BigInt(param) } : { tag: "real", val: param };
-    case "boolean":
-      return { tag: "integer", val: param ? 1n : 0n };
-  }
-  if (param === null) {
-    return { tag: "null" };
-  }
-  if (param instanceof Uint8Array) {
-    return { tag: "blob", val: param };
-  }
-  throw new StoreError("invalid", `a parameter is ${typeof param}: want null, bigint, number, string, boolean or Uint8Array`);
-}
-
-function runInStore<T>(run: (sql: string, params: Tagged[]) => T, sql: string, params: Param[]): T {
-  const values = params.map(value);
-  try {
-    return run(text(sql), values);
-  } catch (error) {
-    const payload = (error as { payload?: { tag: StoreErrorKind; val: string } })?.payload;
-    throw payload?.tag ? new StoreError(payload.tag, payload.val) : error;
-  }
-}
+import { queryTable, runStatement, text } from "./statements.js";
+import { beginCall, locate, log, watchHandlers } from "./watch.js";
 
 /** The payload, which is empty by default. */
 function bytes(payload: Uint8Array = new Uint8Array()): Uint8Array {
@@ -74,48 +34,18 @@ function bytes(payload: Uint8Array = new Uint8Array()): Uint8Array {
   return payload;
 }
 
-/** The number of values from which on it pays to generate a function for their columns. */
-const GENERATED_VALUES_MIN = 150;
-
-function objects(columns: string[], values: Value[]): Row[] {
-  const rows: Row[] = [];
-  for (let at = 0; at < values.length; ) {
-    const row: Row = {};
-    for (let column = 0; column < columns.length; column++) {
-      row[columns[column]] = values[at++];
-    }
-    rows.push(row);
-  }
-  return rows;
-}
-
-/** `objects` for these columns, without the inner loop. */
-function generatedFor(columns: string[]): (values: Value[]) => Row[] {
-  const fields = columns.map((name) => `${JSON.stringify(name)}: values[at++]`);
-  const loop = `for (var rows = [], row = 0, at = 0, count = values.length; at < count; ) rows[row++] = { ${fields.join(", ")} };`;
-  return new Function("values", `${loop} return rows;`) as (values: Value[]) => Row[];
-}
-
 class HostStore extends Store {
   execute(sql: string, ...params: Param[]): bigint {
-    return runInStore(execute, sql, params);
+    return runStatement(shortcuts.execute, sql, params);
   }
 
   rows<R extends Value[] = Value[]>(sql: string, ...params: Param[]): { columns: string[]; rows: R[] } {
-    const { columns, values } = runInStore(query, sql, params);
-    gotValues(values.length);
-    const rows: Value[][] = [];
-    for (let at = 0; at < values.length; at += columns.length) {
-      rows.push(values.slice(at, at + columns.length));
-    }
-    return { columns, rows: rows as R[] };
+    return queryTable(sql, params) as { columns: string[]; rows: R[] };
   }
 
   /** Makes the objects directly, which saves much fuel. */
   override query<R extends object = Row>(sql: string, ...params: Param[]): R[] {
-    const { columns, values } = runInStore(query, sql, params);
-    gotValues(values.length);
-    return (values.length < GENERATED_VALUES_MIN ? objects(columns, values) : generatedFor(columns)(values)) as R[];
+    return runStatement(shortcuts.queryObjects, sql, params) as R[];
   }
 
   emit(topic: string, payload?: Uint8Array): void {
@@ -161,10 +91,17 @@ class HostStore extends Store {
   }
 }
 
-/** A context as the host passes it. */
+/** A context as the bindings pass it. */
 type Passed = Pick<Context, "index" | "timeUs" | "entropy"> & { caller?: CallerFields | null };
 
+/** The cases of `failure-code` in `wit/machine.wit`, which has them in the order of `CODES`. */
+const FAILURE_CODES = CODES.map(failureCodeOf);
+
 const store = new HostStore();
+
+function failureCodeOf(code: string): string {
+  return code.toLowerCase().replaceAll("_", "-");
+}
 
 /** Tells the host the code and the details of a `Status`. Returns the `failure-code` of any failure, which a status overrides. */
 function reportCode(failure: Failure): string {
@@ -172,22 +109,43 @@ function reportCode(failure: Failure): string {
     store.hostReplies().setStatus(STATUS_CODES.indexOf(failure.code), failure.details);
     return "internal";
   }
-  return failure.code.toLowerCase().replaceAll("_", "-");
+  return failureCodeOf(failure.code);
 }
 
-function answerWith<T>({ index, timeUs, entropy, caller }: Passed, answer: (context: Context) => T): T {
+/** The `failure` of `wit/machine.wit` for an error. Throws any error that is no `Failure`, which makes the module trap. */
+function hostFailure(error: unknown): { code: string; message: string } {
+  if (!(error instanceof Failure)) {
+    throw error;
+  }
+  return { code: reportCode(error), message: String(error.message).toWellFormed() };
+}
+
+/** Runs a migration, which comes through the bindings. */
+function migrate({ index, timeUs, entropy, caller }: Passed, run: (context: Context) => void): void {
   beginCall();
   beginOutputs();
   try {
-    return answer(new Context(index, timeUs, entropy, caller ? new Caller(caller) : undefined));
-  } catch (failure) {
-    if (failure instanceof Failure) {
-      // The bindings return a thrown value as the error of the result.
-      throw { code: reportCode(failure), message: String(failure.message).toWellFormed() };
-    }
-    throw failure;
+    run(new Context(index, timeUs, entropy, caller ? new Caller(caller) : undefined));
+  } catch (error) {
+    // The bindings return a thrown value as the error of the result.
+    throw hostFailure(error);
   }
 }
+
+const answer: Answer = (isRead, context, method, request) => {
+  beginCall();
+  beginOutputs();
+  try {
+    return isRead ? project.read(store, context, method, request) : project.apply(store, context, method, request);
+  } catch (error) {
+    const { code, message } = hostFailure(error);
+    if (!FAILURE_CODES.includes(code)) {
+      throw error;
+    }
+    mailbox[Slot.failureCode] = FAILURE_CODES.indexOf(code);
+    return message;
+  }
+};
 
 /** An uncaught exception with its stack, and with the alternative if it is about a global of Node.js. */
 function explain(error: unknown): string {
@@ -216,30 +174,26 @@ project.log = log;
 project.explain = explain;
 project.afterCall = reportCaught;
 project.beforeHandler = watchHandlers(project.functions());
-const encoder = encoderFor(messagesOf(project));
+const messageTypes = messagesOf(project);
+encodeWith(encoderFor(messageTypes));
+decodeWith(decoderFor(messageTypes));
+mailbox[Slot.answer] = answer;
 prepareSnapshot(project);
-// Imports can be called only after the snapshot.
-encodeWith(encoder);
 
+/** The Wasm code exports `apply` and `query`, and passes them to `answer`. */
 export const machine = {
   describe() {
     const { name, version, schema, service } = project;
     return { name, version, schema, service };
   },
   init(passed: Passed, fromSchema?: number | null): void {
-    answerWith(passed, (context) => project.init(store, context, fromSchema ?? undefined));
-  },
-  apply(passed: Passed, method: string, command: Uint8Array): Uint8Array {
-    return answerWith(passed, (context) => project.apply(store, context, method, command));
-  },
-  query(passed: Passed, method: string, request: Uint8Array): Uint8Array {
-    return answerWith(passed, (context) => project.read(store, context, method, request));
+    migrate(passed, (context) => project.init(store, context, fromSchema ?? undefined));
   },
 };
 
 /** Exported only by a module of the world `reversible-state-machine`. */
 export const downgrade = {
   downgrade(passed: Passed, toSchema: number): void {
-    answerWith(passed, (context) => project.downgrade(store, context, toSchema));
+    migrate(passed, (context) => project.downgrade(store, context, toSchema));
   },
 };

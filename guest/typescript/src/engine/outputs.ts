@@ -1,12 +1,11 @@
 // Finds the line at which the host has refused an event, an alarm or a call. These have no result: the host ends the call, but lets
 // the module go on until its next statement, which gets the reason. So a statement follows each output that may have been refused.
 
-import { query } from "telegraft:machine/store@0.2.0";
-
 import { isInRead } from "../entry.js";
 import { StoreError } from "../failure.js";
 import type { Callback, HostRequest } from "../store.js";
 import { byteLength } from "../utf8.js";
+import { queryTable } from "./statements.js";
 
 /** Up to these bounds the host refuses nothing for its size. */
 const NAME_BYTES_MAX = 256;
@@ -45,9 +44,9 @@ export function checkOutput(name: string, payload?: Uint8Array, isDoubtful = fal
   bytes += size;
   if (++count > COUNT_MAX || !isUsual(name) || isDoubtful || size > PAYLOAD_BYTES_MAX || bytes > BYTES_MAX || isInRead()) {
     try {
-      query("SELECT 1 WHERE 0", []);
+      queryTable("SELECT 1 WHERE 0", []);
     } catch (error) {
-      throw new StoreError("denied", (error as { payload: { val: string } }).payload.val);
+      throw new StoreError("denied", (error as StoreError).message);
     }
   }
 }

@@ -5,9 +5,13 @@ import { create, fromBinary, toBinary, type DescMessage } from "@bufbuild/protob
 import { Context } from "../context.js";
 import { AlarmSchema, hostRegistry, methodsOf } from "../descriptors.js";
 import { encode } from "../encode.js";
+import { prepareLimited } from "../first.js";
 import type { Module } from "../module.js";
 import { keepCaught } from "./caught.js";
 import { collectGarbage, resetCounters } from "./watch.js";
+
+/** Defined by the first line of the bundle: the author's texts that look like queries. */
+declare const $telegraft: { queries: string[] };
 
 /** Free memory for a call. If a call needs more, the memory grows, and the host cannot restore the instance. */
 const FREE_BYTES = 1 << 20;
@@ -40,6 +44,7 @@ export function prepareSnapshot(module: Module): void {
   }
   fromBinary(AlarmSchema, encode(AlarmSchema, { name: "é", atUs: 1n << 60n }));
   new Context(1n, 1n, [1n, 1n]).ids().next();
+  prepareLimited($telegraft.queries);
   keepCaught();
   resetCounters();
   collectGarbage();

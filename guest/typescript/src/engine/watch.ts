@@ -1,11 +1,11 @@
 // Says where the author's code is, before a limit ends the call: the engine cannot say anything afterwards. The build adds the
 // counters for this to the author's functions and loops, and to the loops of packages (`build/instrument.ts`).
 
-import { write } from "telegraft:machine/log@0.2.0";
-
 import { isInCall } from "../entry.js";
 import { UsageError } from "../failure.js";
+import { shortcuts } from "../shortcuts.js";
 import type { Level } from "../types.js";
+import { Slot, mailbox } from "./mailbox.js";
 import { origin, translate, type Places } from "./places.js";
 
 /** Defined by the first line of the bundle. */
@@ -52,8 +52,8 @@ const PACKAGE_FRAMES_MAX = 48;
 /** Only the author's frames have a line. */
 const AUTHORS_FRAME = /^ {4}at .*:\d+\)?$/m;
 
-/** The number of values from which on rows cost much fuel. */
-const MANY_VALUES = 3_000;
+/** The index of each case of `level` in `wit/machine.wit`. */
+const LEVELS: Record<Level, number> = { debug: 0, info: 1, warn: 2, error: 3 };
 
 /** The last interval of each site that has had one. */
 let intervals: number[] = [];
@@ -69,7 +69,8 @@ let reported: string | undefined;
 /** Writes to the host's log. At the top level there is no host yet. */
 export function log(level: Level, text: string): void {
   if (isInCall()) {
-    write(level, text.toWellFormed());
+    // The shortcut declines a text in several pieces, which this joins.
+    shortcuts.log(LEVELS[level], text.toWellFormed());
   }
 }
 
@@ -119,15 +120,8 @@ export function watchHandlers(handlers: object[]): (handler: object) => void {
     handlerFrame = frame;
     position = "";
     reported = undefined;
-    write("debug", line);
+    shortcuts.log(LEVELS.debug, line);
   };
-}
-
-/** Reports the place of a statement whose rows could use up the call's fuel. */
-export function gotValues(count: number): void {
-  if (count >= MANY_VALUES) {
-    report();
-  }
 }
 
 export function beginCall(): void {
@@ -174,6 +168,9 @@ $telegraft.deeper = () => {
   $telegraft.deep = Math.min($telegraft.deep * 2, DEPTH_MAX);
   report();
 };
+
+// The rows of a statement could use up the call's fuel.
+mailbox[Slot.reportManyValues] = report;
 
 Error.stackTraceLimit = ERROR_FRAMES_MAX;
 beginCall();

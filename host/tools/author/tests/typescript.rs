@@ -1,24 +1,26 @@
 //! Modules in TypeScript: a new project passes its own checks, each mistake gets a message that names the cause, and
 //! the language's globals and some packages work. Needs node and npm, and their packages from the network.
 
-use std::{fs, path::Path, process::Command};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use serde_json::{Value, json};
 use telegraft_author::{Language, NewProject, check};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Limits, SetLimits, command::Body};
+use telegraft_wasm::watch;
 
-use crate::rig::{CallOutcome, EPOCH_US, Rig, build, component, edit, project};
+use crate::rig::{CallOutcome, EPOCH_US, Rig, build, component, edit, is_read, json_to_bytes, project};
 
 const PROBE: &str = include_str!("typescript/module.ts");
 
 /// The files of the project with [`PROBE`].
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 9] = [
     ("statements.json", include_str!("statements.json")),
     ("module.ts", PROBE),
     ("calls.ts", include_str!("typescript/calls.ts")),
     ("forms.ts", include_str!("typescript/forms.ts")),
+    ("shortcuts.ts", include_str!("typescript/shortcuts.ts")),
     ("module.test.ts", include_str!("typescript/module.test.ts")),
     ("config.json", include_str!("typescript/config.json")),
     ("proto/poll.proto", include_str!("typescript/probe.proto")),
@@ -204,6 +206,39 @@ fn check_lists(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
+/// Runs the checks of `typescript/shortcuts.ts`. Each answers with its differences, and then a last word.
+fn check_shortcuts(rig: &mut Rig) -> Result<()> {
+    for case in ["checkByteLengths", "checkContext", "checkDecoder", "checkIds", "checkParameters", "checkRows"] {
+        let differences = answer(rig, "Look", case)?;
+        ensure!(differences == "checked", "{case}: {differences}");
+    }
+    Ok(())
+}
+
+/// The fuel of a write of the poll's service that succeeds.
+fn fuel_of_write(rig: &mut Rig, name: &str, request: &str) -> Result<u64> {
+    let method = rig.method(name).with_context(|| format!("no method {name}"))?;
+    let payload = json_to_bytes(method.input(), request)?;
+    let (outcome, seen) = watch(Duration::ZERO, || rig.ask(name, is_read(&method), payload));
+    ensure!(outcome?.is_ok(), "{name} has failed");
+    Ok(seen.slow.first().context("no call was seen")?.fuel)
+}
+
+/// Bounds the fuel of a new project's calls, with an empty command added to it. The bounds leave about a tenth
+/// for the differences between builds.
+fn check_fuel(project: &NewProject) -> Result<()> {
+    let empty_method = "service Polls {\n  rpc Rest(ListPollsRequest) returns (ClosePollReply);";
+    edit(project, "proto/poll.proto", "service Polls {", empty_method)?;
+    edit(project, "module.ts", "commands: { ", "commands: { rest() {}, ")?;
+    let mut rig = Rig::new(&component(project)?)?;
+    let poll = json!({ "question": "q".repeat(64), "options": ["yes", "no"] }).to_string();
+    for (method, request, fuel_max) in [("Rest", "{}", 50_000), ("CreatePoll", poll.as_str(), 135_000)] {
+        let fuel = fuel_of_write(&mut rig, method, request)?;
+        ensure!(fuel <= fuel_max, "{method} takes {fuel} fuel");
+    }
+    Ok(())
+}
+
 /// Builds [`PROBE`] with changes, and checks that the error has all these parts.
 fn check_refused(project: &NewProject, changes: &[(&str, &str)], parts: &[&str]) -> Result<()> {
     fs::write(project.folder.join("module.ts"), PROBE)?;
@@ -277,6 +312,7 @@ fn a_module_in_typescript_explains_its_mistakes() -> Result<()> {
     ensure!(run(&project, "npm", &["test"])?.contains("pass 5"));
     check_library(&project)?;
     crate::derived::check_derived(&project.folder)?;
+    check_fuel(&project)?;
 
     run(&project, "npm", &[&["install", "--no-save", "--no-audit", "--no-fund"], &PACKAGES[..]].concat())?;
     for (file, text) in FILES {
@@ -296,6 +332,7 @@ fn a_module_in_typescript_explains_its_mistakes() -> Result<()> {
     check_guards(&mut rig)?;
     check_files(&mut rig)?;
     check_lists(&mut rig)?;
+    check_shortcuts(&mut rig)?;
     check_mistakes(&mut rig)?;
     check_builds(&project)
 }
