@@ -19,7 +19,11 @@ export function text(given: string): string {
   return given.toWellFormed();
 }
 
-/** A parameter in a form that the shortcuts never decline. */
+function wrongParam(type: string): StoreError {
+  return new StoreError("invalid", `a parameter is ${type}: want null, bigint, number, string, boolean or Uint8Array`);
+}
+
+/** A parameter in a form that the shortcuts take, unless it only pretends to be a Uint8Array. */
 function checkedParam(param: Param): Param {
   switch (typeof param) {
     case "string":
@@ -39,20 +43,26 @@ function checkedParam(param: Param): Param {
   if (param instanceof Uint8Array) {
     return ArrayBuffer.isView(param) ? param : Uint8Array.from(param);
   }
-  throw new StoreError("invalid", `a parameter is ${typeof param}: want null, bigint, number, string, boolean or Uint8Array`);
+  throw wrongParam(typeof param);
 }
 
-/** Runs a statement with one of the shortcuts for that. Throws `StoreError`. */
+/** Runs a statement with one of the shortcuts for that. May change `params`. Throws `StoreError`. */
 export function runStatement<Result>(run: (sql: string, params: Param[]) => StatementOutcome<Result>, sql: string, params: Param[]): Result {
   let outcome = run(sql, params);
   if (outcome === undefined) {
-    const checkedParams = params.map(checkedParam);
-    outcome = run(text(sql), checkedParams);
+    // In place, because the shortcuts need a dense array, which a replaced `map` may not return.
+    for (let at = 0; at < params.length; at++) {
+      params[at] = checkedParam(params[at]);
+    }
+    outcome = run(text(sql), params);
+    if (outcome === undefined) {
+      throw wrongParam("object");
+    }
   }
   if (typeof outcome === "string") {
     throw new StoreError(ERROR_KINDS[mailbox[Slot.storeErrorKind] as number], outcome);
   }
-  return outcome as Result;
+  return outcome;
 }
 
 /** Runs a statement that returns rows, each as an array. Throws `StoreError`. */

@@ -94,8 +94,8 @@ const newView = func({ source: I32, at: I32, end: I32 }, [I64], ({ source, at, e
   ];
 });
 
-/** Sets a single field of a message. */
-const setField = func({ message: I64, field: I32, value: I64 }, [], ({ message, field, value }, local) => {
+/** Sets a single field of a message. Returns 0 if that throws, which it then also does in Protobuf-ES. */
+const setField = func({ message: I64, field: I32, value: I64 }, [I32], ({ message, field, value }, local) => {
   const choice = local(I64);
   return [
     when(is(tagAt(itemAddress(field, Item.choice)), Tag.object), [
@@ -124,6 +124,7 @@ const readFields: Func = func(
     const value = local(I64);
     const kind = item(field, Item.kind);
     const isList = greater(item(field, Item.mode), i32(Mode.implicit));
+    const setOrGiveUp = (content: Code): Code => giveUpIf(isZero(call(setField, message, field, content)));
     const advanceInPlan = [increase(planned, VALUE_BYTES), giveUpIf(eq(planned, plannedEnd)), set(field, itemsAt(planned))];
     const readTag = [
       set(next, call(skipVarint, at, end)),
@@ -136,7 +137,7 @@ const readFields: Func = func(
       ...advanceInPlan,
       repeatWhile(ne64(tag, itemValue(field, Item.tag)), advanceInPlan),
       set(listTag, select(tag, i64(-1), isList)),
-      when(isList, [set(list, newArray()), call(setField, message, field, list)]),
+      when(isList, [set(list, newArray()), setOrGiveUp(list)]),
     ];
     const readLength = [
       set(next, call(skipVarint, at, end)),
@@ -155,7 +156,7 @@ const readFields: Func = func(
         set(isWhole, call(readFields, source, at, next, item(field, Item.inner), value, add(depth, i32(1)))),
       ]),
       when(greater(kind, i32(Kind.typeName)), [set(value, call(readNumber, at, field))]),
-      when(isList, [append(list, value)], [call(setField, message, field, value)]),
+      when(isList, [append(list, value)], [setOrGiveUp(value)]),
     ];
     return [
       giveUpIf(greater(depth, i32(DEPTH_MAX))),

@@ -12,10 +12,10 @@ import { eq64, greater64, isZero64, or64, shiftLeft64, shiftRight64, shiftSigned
 import { bitsOfDouble, bitsOfFloat, eqDouble, narrow, toDouble, toFloat, truncate, widen, widenSigned } from "./assembly.js";
 import { load, load16, load64, loadByte, store, store64, storeByte } from "./assembly.js";
 import { ALLOCATOR } from "./imports.js";
-import { Class, FLAGS_MASK, FLAGS_PLAIN, IS_DENSE, OBJECT, PROPERTY, SHAPE, Tag } from "./layout.js";
+import { Class, IS_DENSE, OBJECT, PROPERTY, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 import { utf8BytesMaxOf, write, writeUtf8 } from "./text.js";
 import { UNDEFINED, doubleAt, free, giveUpIf, integerAt, isDoubleTag, isInt64, item, itemsAt, itemValue, newBytes } from "./values.js";
-import { setSlot, shortcut, slot, tagAt } from "./values.js";
+import { isPlain, keysOf, setSlot, shortcut, slot, tagAt } from "./values.js";
 
 /** The room that is kept for a tag, a length and a number. */
 const SLACK = 32;
@@ -26,7 +26,6 @@ const BUFFER_BYTES = load(slot(Slot.bufferBytes));
 
 const markOf = (address: Code) => sub(address, BUFFER);
 const atMark = (mark: Code) => add(BUFFER, mark);
-const keysOf = (shape: Code) => add(add(shape, shiftLeft(load(shape, SHAPE.hashMask), i32(2))), i32(SHAPE.hashTable + 4));
 const makeRoom = (out: Code, bytes: Code = i32(0)) => set(out, call(growBuffer, out, bytes));
 const writeOrGiveUp = (out: Code, written: Code) => [...set(out, written), ...giveUpIf(isZero(out))];
 
@@ -148,7 +147,7 @@ const writeField: Func = func({ out: I32, address: I32, field: I32, depth: I32 }
   const eachItem = (array: Code, body: Code[]) => [
     ...set(at, load(array, OBJECT.items)),
     ...set(end, add(at, shiftLeft(load(array, OBJECT.count), i32(3)))),
-    ...repeatWhile(less(at, end), [...body, increase(at, 8)]),
+    ...repeatWhile(less(at, end), [...body, increase(at, VALUE_BYTES)]),
   ];
   const properties = (owner: Code) => load(owner, OBJECT.properties);
   const isThatCase = eq64(load64(properties(object)), load64(properties(load(at))));
@@ -207,7 +206,7 @@ const writeMessage: Func = func({ out: I32, address: I32, plan: I32, depth: I32 
   const planShape = load(plan, OBJECT.shape);
   const endOf = (first: Code, ofShape: Code) => add(first, shiftLeft(load(ofShape, SHAPE.count), i32(3)));
   const found = [
-    giveUpIf(ne(and(loadByte(key, PROPERTY.flags), i32(FLAGS_MASK)), i32(FLAGS_PLAIN))),
+    giveUpIf(isZero(isPlain(key))),
     increase(left, -1),
     set(address, add(load(object, OBJECT.properties), sub(key, keys))),
     // The tag of undefined follows that of null.
@@ -228,9 +227,9 @@ const writeMessage: Func = func({ out: I32, address: I32, plan: I32, depth: I32 
       // The object has a key that is no field.
       giveUpIf(eq(wanted, wantedEnd)),
       set(key, keys),
-      repeatWhile(less(key, keysEnd), [when(eq(load(key, PROPERTY.key), load(wanted, PROPERTY.key)), found), increase(key, 8)]),
-      increase(wanted, 8),
-      increase(field, 8),
+      repeatWhile(less(key, keysEnd), [when(eq(load(key, PROPERTY.key), load(wanted, PROPERTY.key)), found), increase(key, PROPERTY.bytes)]),
+      increase(wanted, PROPERTY.bytes),
+      increase(field, VALUE_BYTES),
     ]),
     out,
   ];

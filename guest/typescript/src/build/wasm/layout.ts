@@ -19,8 +19,8 @@ export const IS_DENSE = 16;
 /** A shape has the keys of an object. Only a hashed shape may be shared. */
 export const SHAPE = { isHashed: 8, hashMask: 16, count: 24, deleted: 28, prototype: 36, hashTable: 40 };
 
-/** A property of a shape has 8 bytes. */
-export const PROPERTY = { flags: 3, key: 4 };
+/** A property of a shape. */
+export const PROPERTY = { flags: 3, key: 4, bytes: 8 };
 
 /** The flags of a property's kind and of `enumerable`, and their value for plain data. */
 export const FLAGS_MASK = 0xd0;

@@ -4,15 +4,15 @@
 
 import { Held, MANY_VALUES, Slot } from "../../engine/mailbox.js";
 import { I32, I64, call, exit, func, i32, i64, increase, is, repeatWhile, set, when, type Code, type DeclareLocal, type Func } from "./assembly.js";
-import { add, add64, and, eq, eqDouble, greater, greater64, isZero, less, mul, ne, or, sub } from "./assembly.js";
-import { bitsOfDouble, doubleOfBits, drop, narrow, select, toDouble, truncate } from "./assembly.js";
+import { add, add64, and, eqDouble, greater, greater64, isZero, less, mul, ne, or, sub } from "./assembly.js";
+import { bitsOfDouble, doubleOfBits, narrow, select, toDouble, truncate } from "./assembly.js";
 import { load, load64, loadByte, store, store64, storeByte } from "./assembly.js";
 import { HOST } from "./imports.js";
-import { Class, OBJECT, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
+import { Class, OBJECT, PROPERTY, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 import { isAscii, lengthOf, takeString, takeStrings, unitsOf, utf8BytesMaxOf, writeUtf8 } from "./text.js";
-import { NULL, allocate, append, callSlot, declineIf, doubleAt, endOfValues, free, freeList, giveUpIf, hasClass, integerAt } from "./values.js";
+import { EXCEPTION, NULL, allocate, append, declineIf, doubleAt, endOfValues, free, freeList, giveUpIf, hasClass, integerAt } from "./values.js";
 import { isDoubleTag, isInt64, itemAddress, itemsAt, newArray, newBytes, newInt64, newNumber, newObject, newObjectLike } from "./values.js";
-import { hold, setProperty, setSlot, shortcut, tagAt } from "./values.js";
+import { hold, isPlain, keysOf, rethrow, setProperty, setSlot, shortcut, tagAt, tryCallSlot } from "./values.js";
 
 /** A `value`: its case in one byte, and then its content. */
 const HOST_VALUE = { content: 8, length: 12, bytes: 16 };
@@ -130,18 +130,16 @@ const takeValues = func({ result: I32 }, [I32], ({ result }, local) => {
   const from = local(I32);
   const to = local(I32);
   const end = local(I32);
-  const count = load(result, QUERY_RESULT.valueCount);
   return [
-    when(greater(count, i32(MANY_VALUES - 1)), [drop(callSlot(Slot.reportManyValues, i32(0), i32(0)))]),
     set(from, load(result, QUERY_RESULT.values)),
     set(to, from),
-    set(end, endOfValues(to, count)),
+    set(end, endOfValues(to, load(result, QUERY_RESULT.valueCount))),
     repeatWhile(less(to, end), [store64(to, 0, call(takeValue, from)), increase(from, HOST_VALUE.bytes), increase(to, VALUE_BYTES)]),
     end,
   ];
 });
 
-/** A row as an object. `columns` is the array of its keys, and `at` the address of its first value. */
+/** A row as an object, or `EXCEPTION`. `columns` is the array of its keys, and `at` the address of its first value. */
 const newRow = func({ columns: I32, at: I32 }, [I64], ({ columns, at }, local) => {
   const row = local(I64);
   const key = local(I32);
@@ -149,7 +147,7 @@ const newRow = func({ columns: I32, at: I32 }, [I64], ({ columns, at }, local) =
     set(row, newObject()),
     set(key, load(columns, OBJECT.items)),
     repeatWhile(less(key, endOfValues(load(columns, OBJECT.items), load(columns, OBJECT.count))), [
-      call(setProperty, row, key, load64(at)),
+      when(isZero(call(setProperty, row, key, load64(at))), [exit(EXCEPTION)]),
       increase(key, VALUE_BYTES),
       increase(at, VALUE_BYTES),
     ]),
@@ -157,19 +155,35 @@ const newRow = func({ columns: I32, at: I32 }, [I64], ({ columns, at }, local) =
   ];
 });
 
-/** The array of a query's rows as objects. The values begin at the address `at`. */
+/**
+ * Whether further rows can share the shape of a row. A row has fewer keys than columns if two columns have the same name, or if a
+ * setter takes one, as for `__proto__`. A setter may also add a getter.
+ */
+const canBeShared = func({ shape: I32, columnCount: I32 }, [I32], ({ shape, columnCount }, local) => {
+  const property = local(I32);
+  return [
+    giveUpIf(or(ne(load(shape, SHAPE.count), columnCount), isZero(loadByte(shape, SHAPE.isHashed)))),
+    set(property, keysOf(shape)),
+    repeatWhile(columnCount, [giveUpIf(isZero(isPlain(property))), increase(property, PROPERTY.bytes), increase(columnCount, -1)]),
+    i32(1),
+  ];
+});
+
+/** The array of a query's rows as objects, or `EXCEPTION`. The values begin at the address `at`. */
 const newObjectRows = func({ columns: I64, at: I32, end: I32 }, [I64], ({ columns, at, end }, local) => {
   const rows = local(I64);
   const row = local(I64);
   const model = local(I32);
   const columnCount = load(narrow(columns), OBJECT.count);
-  const shape = load(narrow(row), OBJECT.shape);
-  // A row has fewer keys if two columns have the same name, or if one has the name `__proto__`.
-  const canBeModel = and(eq(load(shape, SHAPE.count), columnCount), loadByte(shape, SHAPE.isHashed));
+  const withoutModel = [
+    set(row, call(newRow, narrow(columns), at)),
+    rethrow(row),
+    when(call(canBeShared, load(narrow(row), OBJECT.shape), columnCount), [set(model, narrow(row))]),
+  ];
   return [
     set(rows, newArray()),
     repeatWhile(less(at, end), [
-      when(model, [set(row, call(newObjectLike, model, at))], [set(row, call(newRow, narrow(columns), at)), when(canBeModel, [set(model, narrow(row))])]),
+      when(model, [set(row, call(newObjectLike, model, at))], withoutModel),
       append(rows, row),
       set(at, endOfValues(at, columnCount)),
     ]),
@@ -217,11 +231,14 @@ function queryShortcut(newRows: Func): Func {
   return statementShortcut(HOST.query, QUERY_RESULT.error, (result, rows, local) => {
     const columns = local(I64);
     const values = load(result, QUERY_RESULT.values);
+    const valueCount = load(result, QUERY_RESULT.valueCount);
     return [
+      when(greater(valueCount, i32(MANY_VALUES - 1)), [rethrow(tryCallSlot(Slot.reportManyValues, i32(0), i32(0)))]),
       set(columns, call(takeStrings, load(result, QUERY_RESULT.columns), load(result, QUERY_RESULT.columnCount))),
-      hold(Held.columns, columns),
       set(rows, call(newRows, columns, values, call(takeValues, result))),
-      freeList(values, load(result, QUERY_RESULT.valueCount)),
+      // Not earlier, because a query in a setter would free the columns.
+      hold(Held.columns, columns),
+      freeList(values, valueCount),
     ];
   });
 }

@@ -4,14 +4,17 @@
 // to it. Storing the value in an object, or returning it to the engine, passes that reference on.
 //
 // If the engine has no memory for a value, the code traps. The host has then already ended the call.
+//
+// Setting a property or calling a function may run the author's code, such as a setter of `Object.prototype`. That code may throw, and
+// may call a shortcut, which frees what is in `held`.
 
 import { Slot } from "../../engine/mailbox.js";
 import { F64, I32, I64, call, copy, exit, func, global, i32, i64, increase, is, repeatWhile, select, set, trap, when } from "./assembly.js";
-import { add, eq, eq64, eqDouble, greater, less, mul, ne, or64, shiftRight64, sub, sub64 } from "./assembly.js";
+import { add, and, eq, eq64, eqDouble, greater, less, mul, ne, or64, shiftLeft, shiftRight64, sub, sub64 } from "./assembly.js";
 import { add64, bitsOfDouble, doubleOfBits, narrow, toDouble, truncate, widen, widenSigned } from "./assembly.js";
-import { load, load16, load64, store, store64, type Code, type DeclareLocal, type DefinedFunc, type Func } from "./assembly.js";
+import { load, load16, load64, loadByte, store, store64, type Code, type DeclareLocal, type DefinedFunc, type Func } from "./assembly.js";
 import { ALLOCATOR, QUICKJS } from "./imports.js";
-import { BIG_INT, Class, DOUBLE_ADDEND, NAN_BITS, OBJECT, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
+import { BIG_INT, Class, DOUBLE_ADDEND, FLAGS_MASK, FLAGS_PLAIN, NAN_BITS, OBJECT, PROPERTY, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 
 /** The module's two constants: the addresses of the mailbox's items and of the engine's context. */
 const MAILBOX = global(0);
@@ -27,6 +30,9 @@ const COPIES_ARGUMENTS = 2;
 export const tagged = (tag: number, content: Code): Code => or64(i64(BigInt(tag) << 32n), widen(content));
 export const UNDEFINED = i64(BigInt(Tag.undefined) << 32n);
 export const NULL = i64(BigInt(Tag.null) << 32n);
+
+/** The result of a function that has thrown. The engine has the thrown value. */
+export const EXCEPTION = i64(BigInt(Tag.exception) << 32n);
 
 export const tagAt = (address: Code): Code => load(address, 4);
 export const tagOf = (value: Code): Code => narrow(shiftRight64(value, i64(32)));
@@ -44,6 +50,12 @@ export const itemValue = (first: Code, index: number): Code => load64(first, ind
 /** The first item of the array at an address. */
 export const itemsAt = (address: Code): Code => load(load(address), OBJECT.items);
 
+/** The address of a shape's first property. */
+export const keysOf = (shape: Code): Code => add(add(shape, shiftLeft(load(shape, SHAPE.hashMask), i32(2))), i32(SHAPE.hashTable + 4));
+
+/** Whether the property at an address in a shape is enumerable, and has a value instead of a getter. */
+export const isPlain = (property: Code): Code => is(and(loadByte(property, PROPERTY.flags), i32(FLAGS_MASK)), FLAGS_PLAIN);
+
 export const slot = (index: number): Code => itemAddress(MAILBOX, index);
 export const setSlot = (index: number, integer: Code): Code => store(MAILBOX, index * VALUE_BYTES, integer);
 
@@ -52,6 +64,9 @@ export const giveUpIf = (condition: Code): Code => when(condition, [exit(i32(0))
 
 /** Ends a shortcut, so that JavaScript does the work. */
 export const declineIf = (condition: Code): Code => when(condition, [exit(UNDEFINED)]);
+
+/** Ends a function if this result is `EXCEPTION`. What the function owns is not freed, so it stays until the end of the call. */
+export const rethrow = (result: Code): Code => when(eq64(result, EXCEPTION), [exit(EXCEPTION)]);
 
 /** Defines a function that the engine calls for one of `shortcuts.ts`. `body` gets the address of the first argument. */
 export function shortcut(body: (given: Code, local: DeclareLocal) => Code[]): DefinedFunc {
@@ -108,13 +123,16 @@ export const newNumber = func({ double: F64 }, [I64], ({ double }, local) => {
 
 /** `given` is the address of the first argument. A constructor in C takes `new.target` as its receiver. */
 function callValue(callee: Code, receiver: Code, given: Code, count: Code, flags: number): Code {
-  return call(checked, call(QUICKJS.call, CONTEXT, callee, receiver, UNDEFINED, count, given, i32(flags)));
+  return call(QUICKJS.call, CONTEXT, callee, receiver, UNDEFINED, count, given, i32(flags));
 }
 
-/** Calls the function in a slot of the mailbox. `given` is the address of the first argument. */
-export function callSlot(index: number, given: Code, count: Code): Code {
+/** Calls the function in a slot of the mailbox. `given` is the address of the first argument. The result may be `EXCEPTION`. */
+export function tryCallSlot(index: number, given: Code, count: Code): Code {
   return callValue(load64(slot(index)), UNDEFINED, given, count, COPIES_ARGUMENTS);
 }
+
+/** The same, but traps if the function throws. */
+export const callSlot = (index: number, given: Code, count: Code): Code => call(checked, tryCallSlot(index, given, count));
 
 /** A Uint8Array with a copy of these bytes. */
 export const newBytes = func({ start: I32, length: I32 }, [I64], ({ start, length }, local) => {
@@ -122,7 +140,7 @@ export const newBytes = func({ start: I32, length: I32 }, [I64], ({ start, lengt
   const bytesClass = load64(slot(Slot.bytesClass));
   return [
     setSlot(Slot.firstArgument, length),
-    set(bytes, callValue(bytesClass, bytesClass, slot(Slot.firstArgument), i32(1), COPIES_ARGUMENTS | CONSTRUCTS)),
+    set(bytes, call(checked, callValue(bytesClass, bytesClass, slot(Slot.firstArgument), i32(1), COPIES_ARGUMENTS | CONSTRUCTS))),
     copy(load(narrow(bytes), OBJECT.items), start, length),
     bytes,
   ];
@@ -162,15 +180,15 @@ export const copyObject: Func = func({ model: I32 }, [I64], ({ model }, local) =
   ];
 });
 
-/** Does what `object[key] = value` does. */
-const assign = func({ object: I64, key: I64, value: I64 }, [], ({ object, key, value }) => [
-  when(is(call(QUICKJS.setProperty, CONTEXT, object, key, value, i32(THROWS)), -1), [trap()]),
-]);
+/** Does what `object[key] = value` does. The result is 0 if that throws. */
+const tryAssign = (object: Code, key: Code, value: Code): Code => ne(call(QUICKJS.setProperty, CONTEXT, object, key, value, i32(THROWS)), i32(-1));
 
-/** Sets a property, whose key is the string at an address. */
-export const setProperty = func({ object: I64, keyAddress: I32, value: I64 }, [], ({ object, keyAddress, value }) => [
+const assign = func({ object: I64, key: I64, value: I64 }, [], ({ object, key, value }) => [when(tryAssign(object, key, value), [exit()]), trap()]);
+
+/** Sets a property, whose key is the string at an address. Returns 0 if that throws. */
+export const setProperty = func({ object: I64, keyAddress: I32, value: I64 }, [I32], ({ object, keyAddress, value }) => [
   retain(load(keyAddress)),
-  call(assign, object, load64(keyAddress), value),
+  tryAssign(object, load64(keyAddress), value),
 ]);
 
 /** Passes a value to `held` of `engine/mailbox.ts`. */

@@ -199,8 +199,61 @@ function checkParameters(store: Store): string[] {
   const echoed = (...given: unknown[]) => outcomeOf(() => store.rows(String("SELECT ?, ?, ? -- é"), ...(given as Param[])).rows);
   const isChanged = (param: Param) => echoed("ä", param, "ö") !== shown([["ä", storedValue(param), "ö"]]);
   const isAccepted = (wrong: unknown) => !/^StoreError invalid: (a|the) parameter /.test(echoed(1, wrong, 2));
-  const wrongParams = [undefined, {}, [], new Int8Array(1), 1n << 63n, -(1n << 63n) - 1n];
+  const disguised = Object.setPrototypeOf(new Int8Array(1), Uint8Array.prototype);
+  const wrongParams = [undefined, {}, [], new Int8Array(1), disguised, 1n << 63n, -(1n << 63n) - 1n];
   return [...params.filter(isChanged), ...wrongParams.filter(isAccepted)].map((param) => shown(param).slice(0, 80));
+}
+
+/** The outcome of `run` while an object has this property. */
+function outcomeWith(owner: object, key: string, property: PropertyDescriptor, run: () => unknown): string {
+  const before = Object.getOwnPropertyDescriptor(owner, key);
+  Object.defineProperty(owner, key, { ...property, configurable: true });
+  const outcome = outcomeOf(run);
+  Reflect.deleteProperty(owner, key);
+  if (before) {
+    Object.defineProperty(owner, key, before);
+  }
+  return outcome;
+}
+
+/** A program may change the built-in objects, so that its own code runs or throws in the middle of a shortcut. */
+function differencesAfterPatches(store: Store): string[] {
+  const sql = (count: number) =>
+    `WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ${count}) SELECT i AS odd, 2 AS b, 3 AS c FROM n`;
+  const queryAgain = () => store.query(String("SELECT 0.5 AS x")).length;
+  function addGetter(this: object, value: unknown): void {
+    Object.defineProperty(this, "odd", { get: () => value, enumerable: true });
+  }
+  const differences: string[] = [];
+  const compare = (name: string, found: string, expected: string) => found === expected || differences.push(`${name}: ${found}`);
+
+  const properties = { readOnly: { value: 0 }, queryAgain: { set: queryAgain }, addGetter: { set: addGetter } };
+  for (const [name, property] of Object.entries(properties)) {
+    const outcome = (run: () => unknown) => outcomeWith(Object.prototype, "odd", property, run);
+    const assigned = () => store.rows(sql(3)).rows.map(([odd, b, c]) => Object.assign({}, { odd, b, c }));
+    compare(name, outcome(() => store.query(sql(3))), outcome(assigned));
+  }
+
+  // The library takes a stack before it converts many values.
+  const last = () => store.query(sql(1000)).at(-1);
+  Reflect.set(Error, "prepareStackTrace", queryAgain);
+  compare("stack", outcomeOf(last), shown({ odd: 1000n, b: 2n, c: 3n }));
+  Reflect.set(Error, "prepareStackTrace", undefined);
+  compare("limit", outcomeWith(Error, "stackTraceLimit", { value: 1 }, last), "TypeError : 'stackTraceLimit' is read-only");
+
+  const [, inPieces] = longTexts();
+  const measured = () => store.first(String("SELECT length(?) AS size"), inPieces);
+  compare("map", outcomeWith(Array.prototype, "map", { value: sparseMap }, measured), shown({ size: BigInt(inPieces.length) }));
+
+  const decoded = (run: typeof decode) => () => run(module.registry.getMessage("probe.Forms")!, Uint8Array.of(15 * 8 + 2, 0));
+  const [found, expected] = [decode, fromBinary].map((run) => outcomeWith(Object.prototype, "seat", { value: 0 }, decoded(run)));
+  compare("decode", found, expected);
+  return differences;
+}
+
+/** A `map` whose result the engine does not keep as a dense array. */
+function sparseMap(this: unknown[], convert: (item: unknown) => unknown): unknown[] {
+  return Object.defineProperty(Array.from(this, convert), 0, { writable: false });
 }
 
 function checkRows(store: Store): string[] {
@@ -214,6 +267,7 @@ function checkRows(store: Store): string[] {
   // Without the LIMIT that the build has prepared for it, this statement would not end.
   const first = store.first("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT 'é' AS text FROM n");
   const found = shown([table, first]);
+  differences.push(...differencesAfterPatches(store));
   return found === shown([{ columns: ["a", "b"], rows: [[-0, 0.5]] }, { text: "é" }]) ? differences : [found];
 }
 
