@@ -18,11 +18,15 @@ use wit_component::ComponentEncoder;
 const TARGET: &str = "wasm32-unknown-unknown";
 const PROFILE: &str = "guest";
 
-/// Size of a guest's shadow stack, in bytes. It is small, so that the stack, the data and a typical call's heap fit
-/// into one page of memory, which determines the cost of a fresh instance. The frames of a guest's deepest call path
-/// (formatting a panic's message) have about one kilobyte in total. The stack is at the bottom of memory, so an
-/// overflow is a trap.
+/// Size of a guest's shadow stack, in bytes. It is small, because the size of the memory determines the cost of a new
+/// instance. The frames of a guest's deepest call path (formatting a panic's message) have about one kilobyte in total.
+/// The stack is at the bottom of memory, so an overflow is a trap.
 const STACK_BYTES: u32 = 16 * 1024;
+
+/// Bytes that a guest's memory has for its heap from the start. Without them, the heap gets only what the data leaves of
+/// its last page, which may be next to nothing. Each call would then grow the memory, and a host cannot reset such an
+/// instance: it must create a new one for every call.
+const INITIAL_HEAP_BYTES: u32 = 64 * 1024;
 
 /// Runs a build script whose package has the workspace's `root` at this path. A failure becomes an error of the outer
 /// cargo.
@@ -172,6 +176,7 @@ fn compile(root: &Path, target_folder: &Path, what: &[impl AsRef<OsStr>]) -> Res
     // Paths in panic messages would give the same sources a different digest on each computer.
     let home = env::var("CARGO_HOME").ok().or_else(|| Some(format!("{}/.cargo", env::var("HOME").ok()?)));
     let mut flags = vec![format!("-Clink-arg=-zstack-size={STACK_BYTES}")];
+    flags.push(format!("-Clink-arg=--initial-heap={INITIAL_HEAP_BYTES}"));
     flags.extend(home.map(|home| remap(Path::new(&home), "/cargo")));
     flags.push(remap_standard_library()?);
     // If two of these match, the last one applies: a target folder is often inside the workspace.

@@ -31,14 +31,18 @@ const TARGET: &str = "wasm32-unknown-unknown";
 
 const GET_RUST: &str = "install Rust with rustup, https://rustup.rs";
 
-/// Size of the module's shadow stack, in bytes. It is small so that the stack, the data and a typical call's heap fit
-/// into one page of memory, which determines the cost of a fresh instance. The stack is at the bottom of memory, so an
-/// overflow traps and never corrupts the heap.
+/// Size of the module's shadow stack, in bytes. It is small, because the size of the memory determines the cost of a
+/// new instance. The stack is at the bottom of memory, so an overflow traps and never corrupts the heap.
 const STACK_BYTES: u32 = 16 * 1024;
 
 /// Size of the shadow stack of a module that uses other crates, in bytes. Parsers and generators of random numbers need
 /// more than [`STACK_BYTES`].
 const STACK_WITH_CRATES_BYTES: u32 = 128 * 1024;
+
+/// Bytes that the module's memory has for its heap from the start. Without them, the heap gets only what the data leaves of
+/// its last page, which may be next to nothing. Each call would then grow the memory, and a host cannot reset such an
+/// instance: it must create a new one for every call.
+const INITIAL_HEAP_BYTES: u32 = 64 * 1024;
 
 /// Builds the project's component into the file `out`. Passes cargo's output to `say`, line by line.
 ///
@@ -256,6 +260,7 @@ fn remap(from: &Path, to: &str) -> String {
 fn compiler_flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
     let stack_bytes = if has_crates { STACK_WITH_CRATES_BYTES } else { STACK_BYTES };
     let mut flags = vec![format!("-Clink-arg=-zstack-size={stack_bytes}")];
+    flags.push(format!("-Clink-arg=--initial-heap={INITIAL_HEAP_BYTES}"));
     // A missing function of C becomes an import, so that `finish` can name its caller, or remove it if nothing calls it.
     flags.push("-Clink-arg=--import-undefined".to_owned());
     // These override the profile. The line tables are made from the debug information, which does not stay in the
