@@ -400,6 +400,9 @@ impl Guest {
         if let Err(error) = self.store.set_fuel(fuel) {
             return (call, Err(engine_fault(error).into()));
         }
+        if let Some(origin) = &mut self.origin {
+            origin.note_call();
+        }
         self.store.data_mut().begin_call(call);
         let result = run(&mut self.store, &mut self.exports);
         let mut call = self.store.data_mut().finish_call();

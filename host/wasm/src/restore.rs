@@ -31,7 +31,7 @@ use wasmtime::component::{
 };
 
 use crate::{
-    pages::PageMap,
+    pages::{FaultCount, PageMap},
     slots::{Capacity, CapacityShare},
     state::GuestState,
 };
@@ -95,12 +95,35 @@ pub(crate) struct RestoreState {
     /// The module's digest.
     pub digest: Digest,
     image: Arc<MemoryImage>,
-    /// Each part, with the pages of its memory whose image may differ from what the mapping began with. These are
-    /// always compared: the kernel may take back a page that a call has filled with zeros.
-    parts: Vec<(Func, Vec<bool>)>,
+    parts: Vec<Part>,
+    /// The page faults that a thread had before it listed the parts' pages. `None` if the lists may be incomplete
+    /// whatever that count is.
+    faults_at_listing: Option<FaultCount>,
     /// Bytes of all pages that restores have compared and found unchanged; see [`WASTED_COMPARISON_FACTOR_MAX`].
     wasted_bytes: usize,
     restore_count: u64,
+}
+
+/// One part of an instance.
+struct Part {
+    func: Func,
+    /// For each page of its memory, whether the image may differ from what the mapping began with. Such a page is
+    /// always compared: the kernel may take back a page that a call has filled with zeros.
+    always_compare: Vec<bool>,
+    /// The numbers of the pages that a restore compares.
+    listed_pages: Vec<usize>,
+    /// Whether the first write to each of its pages is a page fault.
+    faults_at_first_writes: bool,
+}
+
+impl Part {
+    /// Lists the pages that may differ from the image. Returns `None` if they are unknown.
+    fn list_pages(&mut self, memory: &[u8], pages: &PageMap) -> Option<()> {
+        let written = pages.written_pages(memory)?;
+        self.listed_pages.clear();
+        self.listed_pages.extend((0..written.len()).filter(|&number| written[number] || self.always_compare[number]));
+        Some(())
+    }
 }
 
 impl RestoreState {
@@ -113,48 +136,59 @@ impl RestoreState {
         image: Arc<MemoryImage>,
         pages: &PageMap,
     ) -> Option<RestoreState> {
-        let save = |part| {
+        let save = |(part, original): (&ComponentExportIndex, &Vec<u8>)| {
             let func = instance.get_func(&mut *store, part)?;
-            Some((func, call_part(store, func, /* save */ true, |memory| pages.written_pages(memory))?))
+            call_part(store, func, /* save */ true, |memory| {
+                if memory.len() != original.len() {
+                    return None;
+                }
+                let faults_at_first_writes = pages.forbid_huge_pages(memory);
+                let always_compare = pages.written_pages(memory)?;
+                Some(Part { func, always_compare, listed_pages: Vec::new(), faults_at_first_writes })
+            })
         };
-        Some(RestoreState {
-            digest,
-            image,
-            parts: parts.iter().map(save).collect::<Option<_>>()?,
-            wasted_bytes: 0,
-            restore_count: 0,
-        })
+        let parts = parts.iter().zip(&image.memories).map(save).collect::<Option<_>>()?;
+        Some(RestoreState { digest, image, parts, faults_at_listing: None, wasted_bytes: 0, restore_count: 0 })
+    }
+
+    /// Must be called on the thread of each call of the instance. Page faults are counted for each thread, so the lists
+    /// of pages do not survive a call on another one.
+    pub(crate) fn note_call(&mut self) {
+        self.faults_at_listing.take_if(|count| !count.is_of_this_thread());
     }
 
     /// Restores an instance whose calls have all returned. Returns the bytes of its private pages, or `None` if the
     /// instance must be dropped: because its memory has grown, or because restoring it has become too slow.
     pub(crate) fn restore(&mut self, store: &mut Store, pages: &PageMap) -> Option<usize> {
-        let mut own_bytes = 0;
-        let wasted_bytes = &mut self.wasted_bytes;
         self.restore_count += 1;
         let releases_pages = self.restore_count == TRIM_AT_RESTORE;
-        for ((func, always_compare), image) in self.parts.iter_mut().zip(&self.image.memories) {
-            let save = false;
-            call_part(store, *func, save, |memory| {
+        let faults = pages.fault_count();
+        let has_had_no_fault = faults.is_some() && faults == self.faults_at_listing;
+        // Released pages leave the lists at the next restore.
+        self.faults_at_listing = if releases_pages { None } else { faults };
+
+        let mut own_bytes = 0;
+        let wasted_bytes = &mut self.wasted_bytes;
+        for (part, image) in self.parts.iter_mut().zip(&self.image.memories) {
+            call_part(store, part.func, /* save */ false, |memory| {
                 if memory.len() != image.len() {
                     return None;
                 }
-                let written = pages.written_pages(memory)?;
-                let page_pairs = memory.chunks_mut(pages.page_bytes).zip(image.chunks(pages.page_bytes));
-                for ((page, original), (&is_written, always_compare)) in
-                    page_pairs.zip(written.iter().zip(always_compare.iter_mut()))
-                {
-                    if !(is_written || *always_compare) {
-                        continue;
-                    }
+                if !(has_had_no_fault && part.faults_at_first_writes) {
+                    part.list_pages(memory, pages)?;
+                }
+                for &number in &part.listed_pages {
+                    let bytes = number * pages.page_bytes..(number + 1) * pages.page_bytes;
+                    let page = memory.get_mut(bytes.clone())?;
+                    let original = &image[bytes];
                     own_bytes += page.len();
                     if page != original {
                         page.copy_from_slice(original);
-                    } else if !*always_compare {
+                    } else if !part.always_compare[number] {
                         *wasted_bytes += page.len();
                     }
                     if releases_pages {
-                        *always_compare = !pages.release_page(page, original);
+                        part.always_compare[number] = !pages.release_page(page, original);
                     }
                 }
                 Some(())

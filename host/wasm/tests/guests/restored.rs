@@ -132,12 +132,54 @@ fn a_page_that_only_the_host_has_written_carries_nothing() {
 #[test]
 fn a_page_that_no_earlier_call_has_written_is_restored_too() {
     let mut host = Host::new();
-    let page = "(i32.add (i32.const 0x100000) (i32.shl (local.get $len) (i32.const 14)))";
-    let read = format!("(i32.load {page})");
-    let write = format!("(i32.store {page} (i32.const 1))");
-    let module = host.prepare(&carrying(LARGE, "", &read, &write));
+    let module = host.prepare(&writing_the_chosen_page());
     for call in 0..4 * CALLS {
         host.call(&module, "", &"x".repeat(call / 2)).0.0.unwrap();
+    }
+}
+
+/// A module whose call replies with the first word of a page and then changes it. The length of the payload chooses the
+/// page.
+fn writing_the_chosen_page() -> Vec<u8> {
+    let page = "(i32.add (i32.const 0x100000) (i32.shl (local.get $len) (i32.const 14)))";
+    carrying(LARGE, "", &format!("(i32.load {page})"), &format!("(i32.store {page} (i32.const 1))"))
+}
+
+/// [`Host::call`] also creates an instance, whose page faults would make every restore list the pages again.
+#[test]
+fn a_new_page_is_restored_after_calls_without_page_faults() {
+    for writes_on_other_thread in [false, true] {
+        let mut host = Host::new();
+        let module = host.prepare(&writing_the_chosen_page());
+        let mut restored_count = 0;
+        for page in (0..20).flat_map(|page| [page; CALLS]) {
+            let mut guest = host.fresh(&module).unwrap();
+            restored_count += usize::from(guest.is_restored());
+            let payload = "x".repeat(page);
+            let mut call = || host.data.apply(&mut guest, "", &payload).unwrap();
+            let reply = if writes_on_other_thread && page % 2 == 1 { on_other_thread(call) } else { call() };
+            assert!(reply.iter().all(|byte| *byte == 0), "page {page} has kept {reply:?}");
+            host.compiler.give_back(guest);
+        }
+        assert!(restored_count > 10 * CALLS || !Host::tells_written_pages(), "{restored_count}");
+    }
+}
+
+/// Runs `call` on another thread. After the first time that causes no page fault on this one, because the C library
+/// keeps the stacks of threads.
+fn on_other_thread<T: Send>(call: impl FnOnce() -> T + Send) -> T {
+    std::thread::scope(|scope| scope.spawn(call).join().unwrap())
+}
+
+/// An instance whose memory grows cannot be restored, and new instances would cost the chat most of its write rate.
+#[test]
+fn the_examples_have_memory_for_an_ordinary_call_whatever_the_size_of_their_data() {
+    let mut host = Host::new();
+    for (name, bytes) in [("chat", telegraft_modules::CHAT), ("kv", telegraft_modules::KV)] {
+        let module = host.prepare(bytes);
+        let payload = "x".repeat(48 << 10);
+        let restored: Vec<bool> = (0..CALLS).map(|_| host.call(&module, "no.Such/Method", &payload).1).collect();
+        assert_eq!(restored.last(), Some(&true), "{name}");
     }
 }
 
