@@ -9,7 +9,7 @@
 //! reason statements are dropped from the cache after every change of the schema, and the schema is reloaded, outside
 //! the count, after every rollback in a transaction that has changed it (SQLite then discards it entirely).
 
-use std::{cell::RefCell, collections::HashMap, fs::File, path::Path, sync::Arc, time::Duration};
+use std::{cell::RefCell, fs::File, path::Path, sync::Arc, time::Duration};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use telegraft_ports::{
@@ -43,6 +43,7 @@ use crate::{
     shared::SharedResults,
     stamp::Stamp,
     stored_files::Linker,
+    text_analysis::{ByText, TextAnalyses},
     trace::Trace,
     wal::{CheckpointJob, CheckpointStatus, checkpoint, checkpoint_or_fail, cut_unused_end},
 };
@@ -173,10 +174,12 @@ pub(crate) struct SchemaCache {
     pub(crate) has_settings: Option<bool>,
     /// Whether it has the tables of stored files.
     pub(crate) has_files: Option<bool>,
+    /// What follows from the texts of statements.
+    pub(crate) analyses: TextAnalyses,
     /// What statements use, by their texts.
-    pub(crate) uses: HashMap<String, TableUses>,
+    pub(crate) uses: ByText<TableUses>,
     /// What the programs of cached statements can hold, by their texts.
-    pub(crate) reserves: HashMap<String, MemoryEstimate>,
+    pub(crate) reserves: ByText<MemoryEstimate>,
     /// Bytes of the compiled statements that were added to the cache.
     pub(crate) compiled_bytes: u64,
 }

@@ -32,6 +32,7 @@
 //! | `anchored` | paths that SQLite must not resolve |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
+//! | `text_analysis` | what follows from the text of a statement, remembered for each schema |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
 //! | `outputs` | the events, alarms and outgoing calls of a call, and its changes of watched tables |
@@ -97,6 +98,7 @@ pub mod stored_files;
 mod table_events;
 mod tables;
 mod temporary;
+mod text_analysis;
 mod trace;
 mod value;
 mod vdbe;

@@ -76,6 +76,11 @@ impl Changes {
     }
 }
 
+/// Whether `sql` begins with a word after which [`changes`] has to read on.
+pub(crate) fn is_create_or_drop(sql: &str) -> bool {
+    tokens(sql).find(|token| !token.is(";")).is_some_and(|verb| verb.is("create") || verb.is("drop"))
+}
+
 /// The changes for `sql`; `None` unless it creates or drops a text index, also by dropping its table.
 pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Option<Changes>, Error> {
     let mut tokens = tokens(sql).skip_while(|token| token.is(";"));

@@ -41,6 +41,12 @@ pub fn rewrite(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<O
     Ok(index::changes(conn, sql, rules)?.map(Rewritten::Changes).or(search))
 }
 
+/// Whether `sql` may concern a text index. If not, [`rewrite`] returns `None` for it with any schema and any rules.
+#[must_use]
+pub fn may_rewrite(sql: &str) -> bool {
+    tokens::mentions(sql, "text_") || index::is_create_or_drop(sql)
+}
+
 /// The statement with its searches and snippets written out; `None` if it has none.
 ///
 /// # Errors

@@ -4,7 +4,7 @@
 //! statement is compiled, comes from a cache, or fails to compile.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
@@ -15,7 +15,6 @@ use super::{
     expansion::{Relation, Schema, Work, dependency_order, measure_text},
     tokens::{Token, Tokens},
 };
-use crate::bounds::COMPILING_STEPS_CACHED_MAX;
 
 /// Bytes of text that are compiled for one step.
 const TEXT_BYTES_PER_STEP: u64 = 8;
@@ -30,9 +29,6 @@ const LEVELS_MAX: u64 = 4000;
 /// Bytes of a table's definition, including its indexes, that cost nothing when a statement names the table.
 const TABLE_BYTES_FREE: u64 = 2 << 10;
 
-/// Maximum number of statements whose costs are cached.
-const CACHED_COSTS_MAX: usize = 256;
-
 /// The costs that a schema adds to the compilation of statements. All names are in lower case.
 #[derive(Debug, Default)]
 pub(crate) struct Definitions {
@@ -43,8 +39,6 @@ pub(crate) struct Definitions {
     views: BTreeMap<String, BTreeSet<String>>,
     /// The views and triggers, which ALTER TABLE compiles.
     views_and_triggers: Vec<ViewOrTrigger>,
-    /// Cached costs, by the text of the statement.
-    cached_costs: HashMap<String, u64>,
     longest_token: usize,
 }
 
@@ -172,18 +166,8 @@ impl Definitions {
 
     /// The cost of compiling a statement, in steps, in addition to its text ([`text_steps`]); `None` if it is too
     /// complex.
-    pub(crate) fn steps(&mut self, sql: &str) -> Option<u64> {
-        if let Some(cached) = self.cached_costs.get(sql) {
-            return Some(*cached);
-        }
-        let measured = steps(self.statement_work(sql))?;
-        if text_steps(sql) <= COMPILING_STEPS_CACHED_MAX {
-            if self.cached_costs.len() >= CACHED_COSTS_MAX {
-                self.cached_costs.clear();
-            }
-            self.cached_costs.insert(sql.to_owned(), measured);
-        }
-        Some(measured)
+    pub(crate) fn steps(&self, sql: &str) -> Option<u64> {
+        steps(self.statement_work(sql))
     }
 
     /// The work of compiling a statement, without its own bytes, but with the triggers that it may run.

@@ -18,7 +18,9 @@ use crate::{
     },
     errors::{SqlEnd, end_call, fault, limit_reached},
     footprint::MemoryEstimate,
-    policy::{Mode, Policy},
+    policy::{Mode, Policy, TOO_COMPLEX},
+    text_analysis::TextAnalysis,
+    value::StoreError,
     vdbe::{Program, read_compiled},
 };
 
@@ -179,13 +181,27 @@ impl<'d> StatementContext<'d> {
     }
 
     /// The costs that the schema adds to the compilation of statements.
-    pub(super) fn definitions(&mut self) -> Result<&mut Definitions, SqlEnd> {
+    pub(super) fn definitions(&mut self) -> Result<&Definitions, SqlEnd> {
         if self.schema.definitions.is_none() {
             let read = self.policy.as_host(|| Definitions::read(self.conn));
             let read = read.map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))?;
             self.schema.definitions = Some(read);
         }
         Ok(self.schema.definitions.get_or_insert_default())
+    }
+
+    /// The analysis of a text, if it is remembered.
+    pub(super) fn remembered_analysis(&self, sql: &str) -> Option<Arc<TextAnalysis>> {
+        self.schema.analyses.get(sql).cloned()
+    }
+
+    /// Analyzes a text, and remembers the result. Refuses a statement that is too complex.
+    pub(super) fn analyze(&mut self, sql: &str) -> Result<Arc<TextAnalysis>, SqlEnd> {
+        let Some(analysis) = TextAnalysis::new(sql, self.definitions()?).map(Arc::new) else {
+            return Err(SqlEnd::Guest(StoreError::Denied(TOO_COMPLEX.to_owned())));
+        };
+        self.schema.analyses.remember(sql, &analysis);
+        Ok(analysis)
     }
 
     fn offsets(&mut self) -> Result<&Offsets, SqlEnd> {
@@ -199,11 +215,11 @@ impl<'d> StatementContext<'d> {
 
     /// The longest offset of the tables that a statement may use. If there is one, also whether it may run a text
     /// search.
-    pub(super) fn offset(&mut self, sql: &str) -> Result<(i64, bool), SqlEnd> {
+    pub(super) fn offset(&mut self, sql: &str, analysis: &TextAnalysis) -> Result<(i64, bool), SqlEnd> {
         if self.offsets()?.is_empty() {
             return Ok((0, false));
         }
-        let used = self.definitions()?.used_names(sql);
+        let used = analysis.used_names(sql, self.definitions()?);
         let offsets = self.offsets()?;
         let offset = used.iter().map(|table| offsets.of_table(table)).max().unwrap_or_default();
         Ok((offset, offset > 0 && used.contains(LIFT)))

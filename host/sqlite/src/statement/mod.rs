@@ -9,7 +9,8 @@
 //! The reach limits only a statement's run, not its compilation: SQLite reports that it is out of memory if a default
 //! value or a message exceeds the limit.
 //!
-//! A statement passes through these files in this order:
+//! A statement passes through these files in this order. Its text is searched only at its
+//! [first use](crate::text_analysis).
 //!
 //! | file | what it does |
 //! |---|---|
@@ -148,6 +149,9 @@ impl Database {
 
     /// Runs one statement to its end. Returns the number of rows that it changed.
     fn run(&mut self, sql: &str, params: &[Value], sink: &mut impl Sink) -> Result<u64, SqlEnd> {
+        if self.schema.analyses.get(sql).is_some_and(|analysis| analysis.is_plain) {
+            return self.run_and_index(sql, params, sink);
+        }
         match self.expand_file_list(sql)? {
             None => self.run_expanded(sql, params, sink),
             Some(FileListStatement::Read(sql)) => {

@@ -10,7 +10,7 @@ use super::{
     file_list::refuse_expanded_text,
 };
 use crate::{
-    bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
+    bounds::SQL_BYTES_MAX,
     cost::{compiling::text_steps, reach::REACH_MIN, tokens::Part},
     errors::{SqlEnd, end_call},
     footprint::MemoryEstimate,
@@ -46,6 +46,8 @@ pub(super) struct PreparedStatement<'d> {
     pub(super) offset: i64,
     /// Whether it has an offset, and may run a text search.
     pub(super) searches: bool,
+    /// An upper bound on the length of its literals, in bytes.
+    pub(super) literal_bytes_max: usize,
     /// What its program counts toward the bound on its memory.
     pub(super) reserve: MemoryEstimate,
     /// Whether [probes](crate::vdbe::probes) were inserted into its programs.
@@ -56,18 +58,20 @@ impl<'d> PreparedStatement<'d> {
     /// Charges and compiles the statement.
     pub(super) fn new(context: &mut StatementContext<'d>, sql: &str) -> Result<PreparedStatement<'d>, SqlEnd> {
         context.policy.begin_prepare();
-        if let Some(why) = refuse_expanded_text(sql, context.policy.lists_files()) {
+        let remembered = context.remembered_analysis(sql);
+        let is_known_as_plain = remembered.as_ref().is_some_and(|analysis| analysis.is_plain);
+        if !is_known_as_plain && let Some(why) = refuse_expanded_text(sql, context.policy.lists_files()) {
             return Err(SqlEnd::Guest(StoreError::Denied(why.to_owned())));
         }
-        let text = text_steps(sql);
-        context.charge_compiling(1 + text);
+        context.charge_compiling(1 + text_steps(sql));
         context.check_steps()?;
         // Charge before SQLite sees the statement, so that the cost is the same if it fails to compile or comes from
         // the cache.
-        let Some(reached) = context.definitions()?.steps(sql) else {
-            return Err(SqlEnd::Guest(StoreError::Denied(policy::TOO_COMPLEX.to_owned())));
+        let analysis = match remembered {
+            Some(analysis) => analysis,
+            None => context.analyze(sql)?,
         };
-        context.charge_compiling(reached);
+        context.charge_compiling(analysis.expansion_steps);
         context.check_steps()?;
         let (compiled, planning) = compile_counting_plans(context, sql);
         context.charge(planning);
@@ -83,13 +87,14 @@ impl<'d> PreparedStatement<'d> {
         let is_idle = is_idle_write(&statement);
         let read_only = statement.readonly() && !is_idle;
         let kind = StatementKind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
-        let (offset, searches) = context.offset(sql)?;
+        let (offset, searches) = context.offset(sql, &analysis)?;
         let mut prepared = PreparedStatement {
             statement: Some(statement),
             is_cacheable: false,
             kind,
             offset,
             searches,
+            literal_bytes_max: analysis.literal_bytes_max,
             reserve: MemoryEstimate::default(),
             has_probes: false,
         };
@@ -110,11 +115,7 @@ impl<'d> PreparedStatement<'d> {
         }
         // Do not cache DDL or a PRAGMA, because the authorizer must see them each time, nor a statement whose planning
         // must be charged each time. An idle write may have work to do the next time.
-        prepared.is_cacheable = !ddl
-            && !is_idle
-            && !context.policy.checks_keys()
-            && text + reached <= COMPILING_STEPS_CACHED_MAX
-            && planning == 0;
+        prepared.is_cacheable = !ddl && !is_idle && !context.policy.checks_keys() && analysis.is_small && planning == 0;
         if prepared.is_cacheable && prepared.statement().get_status(StatementStatus::Run) == 0 {
             context.note_cached(sql, prepared.statement().get_status(StatementStatus::MemUsed));
         }

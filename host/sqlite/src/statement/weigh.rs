@@ -10,7 +10,6 @@ use super::{
 use crate::{
     budget::ProgramAccounting,
     cost::{
-        compiling::longest_token,
         keys::KEY_BYTES_MAX,
         reach::{self, REACH_MIN},
     },
@@ -42,7 +41,7 @@ pub(super) fn choose_first_reach(
         context.read_program(sql, |program| prepared.reserve.narrow(program, &lengths(params)))?;
     }
     if !kind.ddl {
-        let text_bytes = context.definitions()?.longest_token().max(longest_literal_bytes(sql));
+        let text_bytes = context.definitions()?.longest_token().max(prepared.literal_bytes_max);
         let reach_for = |bytes: usize| reach::reach(text_bytes.max(bytes), context.call.value_bytes).max(reach_min);
         // All parameters may become one row, so the reach normally covers their sum. The parameters of a large batch
         // become many rows, and a reach for their sum would make its estimate of memory far too high, so there the
@@ -136,13 +135,6 @@ fn insert_probes<'d>(
 /// The lengths of parameters, in bytes.
 fn lengths(params: &[Value]) -> Vec<i64> {
     params.iter().map(|param| (parameter_length(param) as u64).cast_signed()).collect()
-}
-
-/// Maximum length of the statement's literals, in bytes.
-fn longest_literal_bytes(sql: &str) -> usize {
-    // Do not search the text if it is too short to matter.
-    let is_short = usize::try_from(REACH_MIN).is_ok_and(|min| sql.len() <= min);
-    if is_short { sql.len() } else { longest_token(sql) }
 }
 
 /// The length of a parameter, in bytes.
