@@ -39,6 +39,12 @@ pub fn put_frame(buffer: &mut BytesMut, flags: u8, parts: &[&[u8]]) {
     parts.iter().for_each(|part| buffer.put_slice(part));
 }
 
+/// The message in `data`, if that consists of exactly one frame, and the frame is [`PLAIN`].
+pub fn only_message(data: &[u8]) -> Option<&[u8]> {
+    let (&[flags, length @ ..], message) = data.split_first_chunk::<HEAD_BYTES>()?;
+    (flags == PLAIN && u32::from_be_bytes(length) as usize == message.len()).then_some(message)
+}
+
 /// The refusal of a message that is longer than `bytes_max`, as it was sent or after decompression.
 pub fn too_long(bytes_max: usize) -> Refusal {
     Refusal::bad_call(format!(

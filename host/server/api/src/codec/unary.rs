@@ -5,10 +5,10 @@ use std::{convert::Infallible, future::ready};
 
 use axum::body::Body;
 use bytes::{Buf, BufMut, Bytes};
-use futures::stream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body::Frame;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tonic::{
     Request, Response, Status, Streaming,
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
@@ -18,7 +18,7 @@ use tonic::{
 
 use super::{
     compression::GRPC_ENCODING,
-    frames::{PLAIN, framed},
+    frames::{PLAIN, framed, only_message},
 };
 use crate::request::taking_compressed;
 
@@ -28,6 +28,45 @@ use crate::request::taking_compressed;
 ///
 /// Returns the response to a request that cannot be read.
 pub async fn read(request: http::Request<Body>, bytes_max: usize) -> Result<Request<Bytes>, http::Response<Body>> {
+    let (head, mut body) = request.into_parts();
+    if !head.headers.contains_key(GRPC_ENCODING) {
+        match take_whole_message(body, bytes_max).await {
+            Ok(message) => return Ok(Request::from_http(http::Request::from_parts(head, message))),
+            Err(unread) => body = unread,
+        }
+    }
+    // In a box, so that a call does not hold the decoder's memory while it waits.
+    Box::pin(decode(http::Request::from_parts(head, body), bytes_max)).await
+}
+
+/// The message of a body that has arrived in one part, as nearly all do. This spares them the buffers of [`decode`].
+/// Any other body is returned, and can be read again from its beginning.
+async fn take_whole_message(mut body: Body, bytes_max: usize) -> Result<Bytes, Body> {
+    let Some(first) = body.frame().await else { return Err(Body::empty()) };
+    let data = first.as_ref().ok().and_then(Frame::data_ref);
+    let Some(message) = data.and_then(|data| only_message(data)).filter(|message| message.len() <= bytes_max) else {
+        return Err(with_frames_before([first], body));
+    };
+    loop {
+        match body.frame().await {
+            // A copy, because a slice would keep the connection's whole buffer alive.
+            None => return Ok(Bytes::copy_from_slice(message)),
+            // Some clients end a request with an empty part.
+            Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) => {}
+            Some(second) => return Err(with_frames_before([first, second], body)),
+        }
+    }
+}
+
+/// A body with the frames that were already taken from it.
+fn with_frames_before<const N: usize>(taken: [Result<Frame<Bytes>, axum::Error>; N], rest: Body) -> Body {
+    let frames = stream::iter(taken).chain(BodyStream::new(rest));
+    // tonic looks for a status in the error itself.
+    Body::new(StreamBody::new(frames.map_err(axum::Error::into_inner)))
+}
+
+/// Like [`read`], however the request is divided or compressed.
+async fn decode(request: http::Request<Body>, bytes_max: usize) -> Result<Request<Bytes>, http::Response<Body>> {
     // tonic decodes a request only as part of serving it. So this serves it with a service that just keeps the request.
     let mut decoded = None;
     let take = tower::service_fn(|request| {
@@ -35,8 +74,7 @@ pub async fn read(request: http::Request<Body>, bytes_max: usize) -> Result<Requ
         ready(Ok(Response::new(Bytes::new())))
     });
     let mut server = taking_compressed!(Grpc::new(BytesCodec)).max_decoding_message_size(bytes_max);
-    // In a box, so that a call does not hold the decoder's memory while it waits.
-    let response = Box::pin(server.unary(take, request)).await;
+    let response = server.unary(take, request).await;
     decoded.ok_or_else(|| response.map(Body::new))
 }
 
@@ -148,6 +186,19 @@ mod tests {
         assert_eq!(read_parts(&[&whole]).unwrap(), "hello");
         for at in 0..=whole.len() {
             assert_eq!(read_parts(&[&whole[..at], &whole[at..]]).unwrap(), "hello", "divided at {at}");
+        }
+    }
+
+    #[test]
+    fn a_body_that_fails_gives_its_status_also_after_a_whole_message() {
+        let whole = framed(PLAIN, b"hello");
+        for arrived in [0, 7, whole.len()] {
+            let parts = [Ok(whole.slice(..arrived)), Err(Status::deadline_exceeded("too slow"))];
+            let body = Body::from_stream(stream::iter(parts).skip(usize::from(arrived == 0)));
+            let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let failed = runtime.block_on(read(http::Request::new(body), 5)).unwrap_err();
+            let code = Status::from_header_map(failed.headers()).map(|status| status.code());
+            assert_eq!(code, Some(Code::DeadlineExceeded), "after {arrived} bytes");
         }
     }
 
