@@ -2,7 +2,6 @@
 //
 // That module and its instance come after all others, so no index changes.
 
-import { SHORTCUT_NAMES } from "../shortcuts.js";
 import { CORE, Reader, exportsOf, join, list, name, number, readerOf, section, sectionsOf, sized, unexpected, withSections } from "./binary.js";
 import type { Bytes, Section } from "./binary.js";
 import { COMPONENT, CORE_INSTANCE, SORT } from "./flatten.js";
@@ -10,7 +9,7 @@ import { Mailbox, isEngine, withQuickJsExports } from "./internals.js";
 import { hasMemory, memoryOf, withMemory } from "./memory.js";
 import { EXPORTS } from "./wasm/exports.js";
 import { ENGINE } from "./wasm/imports.js";
-import { libraryModule } from "./wasm/index.js";
+import { TABLE_FUNCTIONS, libraryModule } from "./wasm/index.js";
 
 interface CoreInstance {
   /** Undefined if the instance is made of exports. */
@@ -77,7 +76,7 @@ export function link(component: Uint8Array, snapshot?: Uint8Array): Uint8Array {
   const mailbox = new Mailbox(memory);
   mailbox.connectShortcuts(table.size);
 
-  const largerTable = list([[table.type, 0, ...number(table.size + SHORTCUT_NAMES.length)]]);
+  const largerTable = list([[table.type, 0, ...number(table.size + TABLE_FUNCTIONS.length)]]);
   const linkedContent = ({ id, content }: Section): Bytes => {
     if (id === COMPONENT.alias) {
       return withLibraryExports(content, instances.length);
@@ -87,7 +86,7 @@ export function link(component: Uint8Array, snapshot?: Uint8Array): Uint8Array {
     }
     return id === COMPONENT.coreModule && isEngine(content) ? withQuickJsExports(content) : content;
   };
-  const library = libraryModule({ mailboxAddress: mailbox.address, contextAddress: mailbox.contextAddress(), firstShortcutIndex: table.size });
+  const library = libraryModule({ mailboxAddress: mailbox.address, contextAddress: mailbox.contextAddress(), firstTableIndex: table.size });
   const added = [join([COMPONENT.coreModule], sized(library)), section(COMPONENT.coreInstance, [libraryInstance(instances, modules.length)])];
   const afterInstances = sections.findLastIndex(({ id }) => id === COMPONENT.coreInstance) + 1;
   const linked = sections.map((it) => join([it.id], sized(linkedContent(it))));

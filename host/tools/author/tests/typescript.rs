@@ -208,7 +208,9 @@ fn check_lists(rig: &mut Rig) -> Result<()> {
 
 /// Runs the checks of `typescript/shortcuts.ts`. Each answers with its differences, and then a last word.
 fn check_shortcuts(rig: &mut Rig) -> Result<()> {
-    for case in ["checkByteLengths", "checkContext", "checkDecoder", "checkIds", "checkParameters", "checkRows"] {
+    for case in
+        ["checkBlobs", "checkByteLengths", "checkContext", "checkDecoder", "checkIds", "checkParameters", "checkRows"]
+    {
         let differences = answer(rig, "Look", case)?;
         ensure!(differences == "checked", "{case}: {differences}");
     }
@@ -224,15 +226,19 @@ fn fuel_of_write(rig: &mut Rig, name: &str, request: &str) -> Result<u64> {
     Ok(seen.slow.first().context("no call was seen")?.fuel)
 }
 
-/// Bounds the fuel of a new project's calls, with an empty command added to it. The bounds leave about a tenth
-/// for the differences between builds.
+/// Bounds the fuel of a new project's calls, with an empty command and one that reads a large blob added to it.
+/// The bounds leave about a tenth for the differences between builds.
 fn check_fuel(project: &NewProject) -> Result<()> {
     let empty_method = "service Polls {\n  rpc Rest(ListPollsRequest) returns (ClosePollReply);";
     edit(project, "proto/poll.proto", "service Polls {", empty_method)?;
     edit(project, "module.ts", "commands: { ", "commands: { rest() {}, ")?;
+    edit(project, "proto/poll.proto", "rpc Rest", "rpc Blob(ListPollsRequest) returns (ClosePollReply);\n  rpc Rest")?;
+    edit(project, "module.ts", "rest() {}", r#"rest() {}, blob(store) { store.query("SELECT zeroblob(500000)"); }"#)?;
     let mut rig = Rig::new(&component(project)?)?;
     let poll = json!({ "question": "q".repeat(64), "options": ["yes", "no"] }).to_string();
-    for (method, request, fuel_max) in [("Rest", "{}", 50_000), ("CreatePoll", poll.as_str(), 135_000)] {
+    for (method, request, fuel_max) in
+        [("Rest", "{}", 50_000), ("Blob", "{}", 64_000), ("CreatePoll", poll.as_str(), 135_000)]
+    {
         let fuel = fuel_of_write(&mut rig, method, request)?;
         ensure!(fuel <= fuel_max, "{method} takes {fuel} fuel");
     }

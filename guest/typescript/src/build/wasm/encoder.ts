@@ -14,7 +14,7 @@ import { load, load16, load64, loadByte, store, store64, storeByte } from "./ass
 import { ALLOCATOR } from "./imports.js";
 import { Class, IS_DENSE, OBJECT, PROPERTY, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 import { utf8BytesMaxOf, write, writeUtf8 } from "./text.js";
-import { UNDEFINED, doubleAt, free, giveUpIf, integerAt, isDoubleTag, isInt64, item, itemsAt, itemValue, newBytes } from "./values.js";
+import { UNDEFINED, doubleAt, free, giveUpIf, integerAt, isDoubleTag, isInt64, item, itemsAt, itemValue, resizeBuffer, takeBytes } from "./values.js";
 import { isPlain, keysOf, setSlot, shortcut, slot, tagAt } from "./values.js";
 
 /** The room that is kept for a tag, a length and a number. */
@@ -237,15 +237,16 @@ const writeMessage: Func = func({ out: I32, address: I32, plan: I32, depth: I32 
 
 export const encode = shortcut((given, local) => {
   const out = local(I32);
-  const bytes = local(I64);
+  const length = local(I32);
   const fieldsAddress = given;
   const plan = item(given, 1);
   return [
     setSlot(Slot.bufferAddress, call(ALLOCATOR.reallocate, i32(0), i32(0), i32(1), i32(FIRST_BYTES))),
     setSlot(Slot.bufferBytes, i32(FIRST_BYTES)),
     set(out, call(writeMessage, BUFFER, fieldsAddress, plan, i32(0))),
-    when(out, [set(bytes, call(newBytes, BUFFER, markOf(out)))], [set(bytes, UNDEFINED)]),
-    free(BUFFER),
-    bytes,
+    when(isZero(out), [free(BUFFER), exit(UNDEFINED)]),
+    set(length, markOf(out)),
+    // The program may keep the bytes, so the unused room is given back.
+    call(takeBytes, call(resizeBuffer, i32(0), i32(0), BUFFER, length), length),
   ];
 });

@@ -8,8 +8,8 @@ import { I32, I64, call, func, i32, i64, increase, is, repeatWhile, set, trap, w
 import { add, eq64, isZero, less, load, load64, mul, narrow, store, store64, storeByte, sub, widen } from "./assembly.js";
 import { Class, OBJECT, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 import { takeString, takeStrings, utf8BytesMaxOf, writeUtf8 } from "./text.js";
-import { UNDEFINED, allocate, append, callSlot, copyObject, endOfValues, free, freeList, hasClass, hold, itemAddress, itemsAt } from "./values.js";
-import { newArray, newBytes, newUint64, slot, tagAt, tagged } from "./values.js";
+import { UNDEFINED, allocate, append, callSlot, copyObject, endOfValues, free, hasClass, hold, itemAddress, itemsAt } from "./values.js";
+import { newArray, newUint64, slot, tagAt, tagged, takeBytes } from "./values.js";
 
 const MACHINE = "telegraft:machine/machine@0.2.0";
 
@@ -95,8 +95,7 @@ function answerExport(isRead: boolean): Func {
       hold(Held.isRead, tagged(Tag.bool, i32(Number(isRead)))),
       hold(Held.context, call(newContext, newUint64(passed.index), newUint64(passed.timeUs), entropy, caller)),
       hold(Held.method, call(takeString, passed.method, passed.methodBytes)),
-      hold(Held.request, call(newBytes, passed.request, passed.requestBytes)),
-      freeList(passed.request, passed.requestBytes),
+      hold(Held.request, call(takeBytes, passed.request, passed.requestBytes)),
       hold(Held.outcome, callSlot(Slot.answer, firstHeld, argumentCount)),
       call(newResult, itemAddress(firstHeld, Held.outcome)),
     ];

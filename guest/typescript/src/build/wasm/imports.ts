@@ -15,13 +15,16 @@ function ofEngine(field: string, reachedFrom: string, parameters: number[], resu
   return { ...imported(ENGINE, field, parameters, results), reachedFrom };
 }
 
-/** Each takes the engine's context first. See `quickjs.c` for the other parameters. */
+/** Each but `realloc` takes the engine's context first. See `quickjs.c` for the other parameters. */
 export const QUICKJS = {
   call: ofEngine("JS_CallInternal", "wit_dylib_export_call", [I32, I64, I64, I64, I32, I32, I32], [I64]),
+  newArrayBuffer: ofEngine("js_array_buffer_constructor3", "wit_dylib_push_list", [I32, I64, I64, I32, I32, I32, I32, I32, I32], [I64]),
   newBigInt64: ofEngine("JS_NewBigInt64", "wit_dylib_push_s64", [I32, I64], [I64]),
   newBigUint64: ofEngine("JS_NewBigUint64", "wit_dylib_push_u64", [I32, I64], [I64]),
   newObject: ofEngine("JS_NewObjectFromShape", "wit_dylib_push_list", [I32, I32, I32, I32], [I64]),
   newString: ofEngine("JS_NewStringLen", "wit_dylib_push_string", [I32, I32, I32], [I64]),
+  /** The function of C behind `ALLOCATOR.reallocate`. It returns 0 if the memory cannot grow. */
+  realloc: ofEngine("realloc", "cabi_realloc", [I32, I32], [I32]),
   setProperty: ofEngine("JS_SetPropertyValue", "wit_dylib_list_append", [I32, I64, I64, I64, I32], [I32]),
 };
 

@@ -12,8 +12,12 @@ import { id } from "./ids.js";
 import { log } from "./log.js";
 import { execute, queryArrays, queryObjects } from "./statements.js";
 import { byteLength } from "./text.js";
+import { resizeBuffer } from "./values.js";
 
 const SHORTCUTS: Record<keyof Shortcuts, Func> = { byteLength, decode, encode, execute, id, log, queryArrays, queryObjects };
+
+/** The functions that the engine calls through its table. The shortcuts come first, in the order of `SHORTCUT_NAMES`. */
+export const TABLE_FUNCTIONS: Func[] = [...SHORTCUT_NAMES.map((shortcutName) => SHORTCUTS[shortcutName]), resizeBuffer];
 
 const FUNCTION_REFERENCE = 0x70;
 const IMMUTABLE = 0;
@@ -22,8 +26,8 @@ const IMMUTABLE = 0;
 export interface EnginePlaces {
   mailboxAddress: number;
   contextAddress: number;
-  /** The index in the table of functions at which the shortcuts begin, in the order of `SHORTCUT_NAMES`. */
-  firstShortcutIndex: number;
+  /** The index in the table of functions at which `TABLE_FUNCTIONS` begin. */
+  firstTableIndex: number;
 }
 
 /** These functions and all that they call, each defined one with its code. */
@@ -44,9 +48,9 @@ function reachableFrom(roots: Func[]): { imports: ImportedFunc[]; definitions: M
   return { imports, definitions };
 }
 
-export function libraryModule({ mailboxAddress, contextAddress, firstShortcutIndex }: EnginePlaces): Uint8Array {
-  const shortcuts = SHORTCUT_NAMES.map((shortcutName) => SHORTCUTS[shortcutName]);
-  const { imports, definitions } = reachableFrom([...shortcuts, ...Object.values(EXPORTS)]);
+export function libraryModule({ mailboxAddress, contextAddress, firstTableIndex }: EnginePlaces): Uint8Array {
+  const constants = [mailboxAddress, contextAddress, firstTableIndex + TABLE_FUNCTIONS.indexOf(resizeBuffer)];
+  const { imports, definitions } = reachableFrom([...TABLE_FUNCTIONS, ...Object.values(EXPORTS)]);
   // Each function has a type of its own, with the same index.
   const functions: Func[] = [...imports, ...definitions.keys()];
   const indexOf = (func: Func): number[] => number(functions.indexOf(func));
@@ -60,9 +64,9 @@ export function libraryModule({ mailboxAddress, contextAddress, firstShortcutInd
       importEntry("env", "__indirect_function_table", [CORE_TABLE, FUNCTION_REFERENCE, 0, 0]),
     ]),
     section(CORE.function, [...definitions.keys()].map(indexOf)),
-    section(CORE.global, [mailboxAddress, contextAddress].map((address) => [I32, IMMUTABLE, ...i32(address), END])),
+    section(CORE.global, constants.map((constant) => [I32, IMMUTABLE, ...i32(constant), END])),
     section(CORE.export, Object.entries(EXPORTS).map(([field, func]) => join(name(field), [CORE_FUNC], indexOf(func)))),
-    section(CORE.element, [join([0], i32(firstShortcutIndex), [END], list(shortcuts.map(indexOf)))]),
+    section(CORE.element, [join([0], i32(firstTableIndex), [END], list(TABLE_FUNCTIONS.map(indexOf)))]),
     section(CORE.code, [...definitions.values()].map((code) => sized(code.flatMap((part) => (typeof part === "number" ? part : indexOf(part)))))),
   );
 }

@@ -10,7 +10,7 @@ export const DOUBLE_ADDEND = 0x7ff8000an << 32n;
 /** The bits of the only NaN that a value may have. The bits of others could look like a tag. */
 export const NAN_BITS = 0x7ff8n << 48n;
 
-export const Class = { object: 1, array: 2, bytes: 24 };
+export const Class = { object: 1, array: 2, arrayBuffer: 20, bytes: 24 };
 
 /** `items` and `count` are those of an array or a Uint8Array. `code` is that of a function. */
 export const OBJECT = { flags: 8, class: 10, shape: 12, properties: 16, code: 24, items: 28, count: 32 };

@@ -11,8 +11,8 @@ import { HOST } from "./imports.js";
 import { Class, OBJECT, PROPERTY, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 import { isAscii, lengthOf, takeString, takeStrings, unitsOf, utf8BytesMaxOf, writeUtf8 } from "./text.js";
 import { EXCEPTION, NULL, allocate, append, declineIf, doubleAt, endOfValues, free, freeList, giveUpIf, hasClass, integerAt } from "./values.js";
-import { isDoubleTag, isInt64, itemAddress, itemsAt, newArray, newBytes, newInt64, newNumber, newObject, newObjectLike } from "./values.js";
-import { hold, isPlain, keysOf, rethrow, setProperty, setSlot, shortcut, tagAt, tryCallSlot } from "./values.js";
+import { isDoubleTag, isInt64, itemAddress, itemsAt, newArray, newInt64, newNumber, newObject, newObjectLike } from "./values.js";
+import { hold, isPlain, keysOf, rethrow, setProperty, setSlot, shortcut, tagAt, takeBytes, tryCallSlot } from "./values.js";
 
 /** A `value`: its case in one byte, and then its content. */
 const HOST_VALUE = { content: 8, length: 12, bytes: 16 };
@@ -109,9 +109,8 @@ const takeError = func({ error: I32 }, [I64], ({ error }) => [
   call(takeString, load(error, HOST_ERROR.text), load(error, HOST_ERROR.length)),
 ]);
 
-/** The engine's value for a `value` of the host, which is freed. */
-const takeValue = func({ from: I32 }, [I64], ({ from }, local) => {
-  const bytes = local(I64);
+/** The engine's value for a `value` of the host, whose memory is freed or taken over. */
+const takeValue = func({ from: I32 }, [I64], ({ from }) => {
   const start = load(from, HOST_VALUE.content);
   const length = load(from, HOST_VALUE.length);
   return [
@@ -119,9 +118,7 @@ const takeValue = func({ from: I32 }, [I64], ({ from }, local) => {
     when(is(loadByte(from), HostCase.integer), [exit(newInt64(load64(from, HOST_VALUE.content)))]),
     when(is(loadByte(from), HostCase.real), [exit(call(newNumber, doubleOfBits(load64(from, HOST_VALUE.content))))]),
     when(is(loadByte(from), HostCase.null), [exit(NULL)]),
-    set(bytes, call(newBytes, start, length)),
-    freeList(start, length),
-    bytes,
+    call(takeBytes, start, length),
   ];
 });
 

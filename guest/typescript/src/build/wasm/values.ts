@@ -9,16 +9,17 @@
 // may call a shortcut, which frees what is in `held`.
 
 import { Slot } from "../../engine/mailbox.js";
-import { F64, I32, I64, call, copy, exit, func, global, i32, i64, increase, is, repeatWhile, select, set, trap, when } from "./assembly.js";
+import { F64, I32, I64, call, exit, func, global, i32, i64, increase, is, repeatWhile, select, set, trap, when } from "./assembly.js";
 import { add, and, eq, eq64, eqDouble, greater, less, mul, ne, or64, shiftLeft, shiftRight64, sub, sub64 } from "./assembly.js";
 import { add64, bitsOfDouble, doubleOfBits, narrow, toDouble, truncate, widen, widenSigned } from "./assembly.js";
 import { load, load16, load64, loadByte, store, store64, type Code, type DeclareLocal, type DefinedFunc, type Func } from "./assembly.js";
 import { ALLOCATOR, QUICKJS } from "./imports.js";
 import { BIG_INT, Class, DOUBLE_ADDEND, FLAGS_MASK, FLAGS_PLAIN, NAN_BITS, OBJECT, PROPERTY, SHAPE, Tag, VALUE_BYTES } from "./layout.js";
 
-/** The module's two constants: the addresses of the mailbox's items and of the engine's context. */
+/** The module's constants: the addresses of the mailbox's items and of the engine's context, and the table's index of `resizeBuffer`. */
 const MAILBOX = global(0);
 const CONTEXT = global(1);
+const RESIZE_BUFFER_INDEX = global(2);
 
 /** The flag of `JS_SetPropertyValue` that makes a failure an exception. */
 const THROWS = 1 << 14;
@@ -102,6 +103,9 @@ export const integerAt = func({ address: I32 }, [I64], ({ address }) => [
 /** Adds a reference to a string, an object or a shape. */
 export const retain = (pointer: Code): Code => store(sub(pointer, i32(4)), 0, add(load(sub(pointer, i32(4))), i32(1)));
 
+/** Removes a reference, which must not be the last one. */
+const release = (pointer: Code): Code => store(sub(pointer, i32(4)), 0, sub(load(sub(pointer, i32(4))), i32(1)));
+
 const checked = func({ value: I64 }, [I64], ({ value }) => [when(is(tagOf(value), Tag.exception), [trap()]), value]);
 
 export const newInt64 = (integer: Code): Code => call(checked, call(QUICKJS.newBigInt64, CONTEXT, integer));
@@ -134,14 +138,35 @@ export function tryCallSlot(index: number, given: Code, count: Code): Code {
 /** The same, but traps if the function throws. */
 export const callSlot = (index: number, given: Code, count: Code): Code => call(checked, tryCallSlot(index, given, count));
 
-/** A Uint8Array with a copy of these bytes. */
-export const newBytes = func({ start: I32, length: I32 }, [I64], ({ start, length }, local) => {
+/**
+ * Resizes memory from the allocator, or frees it if the length is 0. Returns the new address, or 0 if there is none.
+ * The engine calls this for the ArrayBuffers of `takeBytes`, so it has the parameters of a `JSReallocArrayBufferDataFunc`.
+ */
+export const resizeBuffer = func({ runtime: I32, opaque: I32, start: I32, length: I32 }, [I32], ({ start, length }) => [
+  when(length, [exit(call(QUICKJS.realloc, start, length))]),
+  free(start),
+  i32(0),
+]);
+
+/**
+ * A Uint8Array that takes over memory from the allocator, such as a list from the host. An empty list has no memory.
+ * A copy would cost 2 fuel for each byte, because the engine first fills a new buffer with zeros.
+ */
+export const takeBytes = func({ start: I32, length: I32 }, [I64], ({ start, length }, local) => {
+  const buffer = local(I64);
   const bytes = local(I64);
   const bytesClass = load64(slot(Slot.bytesClass));
+  const [noMaximum, noOpaque, noCopy] = [i32(0), i32(0), i32(0)];
+  // Without an address, the engine makes an empty buffer of its own.
+  const content = select(start, i32(0), length);
+  const bufferArguments = [UNDEFINED, widen(length), noMaximum, i32(Class.arrayBuffer), content, RESIZE_BUFFER_INDEX, noOpaque, noCopy];
   return [
-    setSlot(Slot.firstArgument, length),
-    set(bytes, call(checked, callValue(bytesClass, bytesClass, slot(Slot.firstArgument), i32(1), COPIES_ARGUMENTS | CONSTRUCTS))),
-    copy(load(narrow(bytes), OBJECT.items), start, length),
+    set(buffer, call(checked, call(QUICKJS.newArrayBuffer, CONTEXT, ...bufferArguments))),
+    store64(slot(Slot.thirdArgument), 0, buffer),
+    set(bytes, call(checked, callValue(bytesClass, bytesClass, slot(Slot.thirdArgument), i32(1), COPIES_ARGUMENTS | CONSTRUCTS))),
+    // Only the Uint8Array keeps the buffer, so both are freed together.
+    store64(slot(Slot.thirdArgument), 0, i64(0)),
+    release(narrow(buffer)),
     bytes,
   ];
 });

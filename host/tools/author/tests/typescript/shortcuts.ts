@@ -271,6 +271,27 @@ function checkRows(store: Store): string[] {
   return found === shown([{ columns: ["a", "b"], rows: [[-0, 0.5]] }, { text: "é" }]) ? differences : [found];
 }
 
+/** A blob's Uint8Array takes over the host's memory, and must still behave like any other. */
+function checkBlobs(store: Store): string[] {
+  const selected = (sql: string) => store.rows<[Uint8Array<ArrayBuffer>]>(sql).rows[0][0];
+  const resized = (bytes: Uint8Array<ArrayBuffer>, length: number) =>
+    outcomeOf(() => [shown(bytes), bytes.buffer.resizable, new Uint8Array(bytes.buffer.transfer(length)), bytes.length]);
+  const differences: string[] = [];
+  for (const content of [[], [1, 2, 3]]) {
+    const sql = `SELECT x'${content.map((byte) => `0${byte}`).join("")}'`;
+    for (const length of [0, 1, 3, 600, 2 ** 31]) {
+      if (resized(selected(sql), length) !== resized(Uint8Array.from(content), length)) {
+        differences.push(`${sql} resized to ${length}`);
+      }
+    }
+  }
+  // These blobs fit into the memory only if they are freed.
+  for (let round = 0; round < 100; round++) {
+    selected("SELECT zeroblob(1000000)");
+  }
+  return differences;
+}
+
 /** The Wasm code makes the context of a call without its constructor. */
 function checkContext(_store: Store, context: Context): string[] {
   const constructed = new Context(context.index, context.timeUs, [...context.entropy]);
@@ -280,6 +301,7 @@ function checkContext(_store: Store, context: Context): string[] {
 }
 
 export const SHORTCUT_CHECKS: Record<string, (store: Store, context: Context) => string[]> = {
+  checkBlobs,
   checkByteLengths,
   checkContext,
   checkDecoder,
