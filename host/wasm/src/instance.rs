@@ -434,6 +434,11 @@ impl Guest {
         self.restored
     }
 
+    /// Whether the instance was restored without asking the kernel for its written pages. Only for tests.
+    pub fn is_restored_without_page_map(&self) -> bool {
+        self.origin.as_ref().is_some_and(|origin| origin.has_reused_lists)
+    }
+
     /// The size of the instance's memories together, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         self.store.data().memory_bytes()

@@ -7,7 +7,8 @@
 //!
 //! Reading that file takes time for each page, and most calls write only pages that earlier calls have written. The
 //! first write to a page is a page fault, which Linux counts for the writing thread (getrusage(2)). So an answer of the
-//! file stays true for as long as only one thread uses the memory, and its [`FaultCount`] stays the same.
+//! file stays true for as long as only one thread uses the memory, and its [`FaultCount`] stays the same. The memory
+//! must have [no huge pages](PageMap::forbid_huge_pages) for that.
 
 use std::{
     fs::File,
@@ -75,11 +76,14 @@ impl PageMap {
         if !works && cfg!(target_os = "linux") {
             tracing::info!("/proc/self/pagemap cannot be read: calls of modules with large memories are slower");
         }
-        if works {
-            PageMap { counts_faults: pages.first_write_is_counted(), ..pages }
-        } else {
-            PageMap { map: None, ..pages }
+        if !works {
+            return PageMap { map: None, ..pages };
         }
+        let counts_faults = pages.first_write_is_counted();
+        if !counts_faults {
+            tracing::info!("this system counts no page faults: calls of modules with large memories are slower");
+        }
+        PageMap { counts_faults, ..pages }
     }
 
     /// Tests the count of page faults, because a sandbox may always report the same number.

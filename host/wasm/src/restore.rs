@@ -102,6 +102,8 @@ pub(crate) struct RestoreState {
     /// Bytes of all pages that restores have compared and found unchanged; see [`WASTED_COMPARISON_FACTOR_MAX`].
     wasted_bytes: usize,
     restore_count: u64,
+    /// Whether the last restore has used the lists of an earlier one.
+    pub has_reused_lists: bool,
 }
 
 /// One part of an instance.
@@ -112,8 +114,8 @@ struct Part {
     always_compare: Vec<bool>,
     /// The numbers of the pages that a restore compares.
     listed_pages: Vec<usize>,
-    /// Whether the first write to each of its pages is a page fault.
-    faults_at_first_writes: bool,
+    /// Whether its memory is sure to get no huge pages, so that the first write to each page is a page fault.
+    has_no_huge_pages: bool,
 }
 
 impl Part {
@@ -142,13 +144,21 @@ impl RestoreState {
                 if memory.len() != original.len() {
                     return None;
                 }
-                let faults_at_first_writes = pages.forbid_huge_pages(memory);
+                let has_no_huge_pages = pages.forbid_huge_pages(memory);
                 let always_compare = pages.written_pages(memory)?;
-                Some(Part { func, always_compare, listed_pages: Vec::new(), faults_at_first_writes })
+                Some(Part { func, always_compare, listed_pages: Vec::new(), has_no_huge_pages })
             })
         };
         let parts = parts.iter().zip(&image.memories).map(save).collect::<Option<_>>()?;
-        Some(RestoreState { digest, image, parts, faults_at_listing: None, wasted_bytes: 0, restore_count: 0 })
+        Some(RestoreState {
+            digest,
+            image,
+            parts,
+            faults_at_listing: None,
+            wasted_bytes: 0,
+            restore_count: 0,
+            has_reused_lists: false,
+        })
     }
 
     /// Must be called on the thread of each call of the instance. Page faults are counted for each thread, so the lists
@@ -164,8 +174,10 @@ impl RestoreState {
         let releases_pages = self.restore_count == TRIM_AT_RESTORE;
         let faults = pages.fault_count();
         let has_had_no_fault = faults.is_some() && faults == self.faults_at_listing;
-        // Released pages leave the lists at the next restore.
+        // Released pages must leave the lists at the next restore, because comparing them would map them again.
         self.faults_at_listing = if releases_pages { None } else { faults };
+
+        self.has_reused_lists = has_had_no_fault && self.parts.iter().all(|part| part.has_no_huge_pages);
 
         let mut own_bytes = 0;
         let wasted_bytes = &mut self.wasted_bytes;
@@ -174,7 +186,7 @@ impl RestoreState {
                 if memory.len() != image.len() {
                     return None;
                 }
-                if !(has_had_no_fault && part.faults_at_first_writes) {
+                if !self.has_reused_lists {
                     part.list_pages(memory, pages)?;
                 }
                 for &number in &part.listed_pages {

@@ -151,17 +151,17 @@ fn a_new_page_is_restored_after_calls_without_page_faults() {
     for writes_on_other_thread in [false, true] {
         let mut host = Host::new();
         let module = host.prepare(&writing_the_chosen_page());
-        let mut restored_count = 0;
+        let mut quick_restores = 0;
         for page in (0..20).flat_map(|page| [page; CALLS]) {
             let mut guest = host.fresh(&module).unwrap();
-            restored_count += usize::from(guest.is_restored());
+            quick_restores += usize::from(guest.is_restored_without_page_map());
             let payload = "x".repeat(page);
             let mut call = || host.data.apply(&mut guest, "", &payload).unwrap();
             let reply = if writes_on_other_thread && page % 2 == 1 { on_other_thread(call) } else { call() };
             assert!(reply.iter().all(|byte| *byte == 0), "page {page} has kept {reply:?}");
             host.compiler.give_back(guest);
         }
-        assert!(restored_count > 10 * CALLS || !Host::tells_written_pages(), "{restored_count}");
+        assert!(quick_restores > CALLS || !Host::tells_written_pages(), "{quick_restores}");
     }
 }
 
