@@ -19,6 +19,10 @@ use crate::{
 /// Maximum number of analyses that are remembered.
 const ANALYSES_MAX: usize = 256;
 
+/// Maximum size of the names that an analysis remembers, in bytes. They include the literals of the statement and of
+/// its views, which could take far more memory than its text.
+const USED_NAMES_BYTES_MAX: usize = 2 << 10;
+
 /// A map by the texts of statements. The standard hash function would take longer than the rest of a lookup. Colliding
 /// texts can do little harm, because each such map has at most a few hundred entries.
 pub(crate) type ByText<T> = HashMap<String, T, foldhash::fast::RandomState>;
@@ -54,11 +58,15 @@ impl TextAnalysis {
 
     /// See [`Definitions::used_names`]. The arguments must be those with which the analysis was made.
     pub(crate) fn used_names(&self, sql: &str, definitions: &Definitions) -> Cow<'_, BTreeSet<String>> {
-        if self.is_small {
-            Cow::Borrowed(self.used_names.get_or_init(|| definitions.used_names(sql)))
+        if let Some(names) = self.used_names.get() {
+            return Cow::Borrowed(names);
+        }
+        let names = definitions.used_names(sql);
+        let bytes: usize = names.iter().map(|name| size_of::<String>() + name.len()).sum();
+        if bytes <= USED_NAMES_BYTES_MAX {
+            Cow::Borrowed(self.used_names.get_or_init(|| names))
         } else {
-            // The names in its views and triggers could take too much memory.
-            Cow::Owned(definitions.used_names(sql))
+            Cow::Owned(names)
         }
     }
 }
@@ -81,5 +89,39 @@ impl TextAnalyses {
             self.0.clear();
         }
         self.0.insert(sql.to_owned(), Arc::clone(analysis));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stored_files::ATTACHED_FILES;
+
+    fn analyze(sql: &str) -> TextAnalysis {
+        TextAnalysis::new(sql, &Definitions::default()).unwrap()
+    }
+
+    /// A plain text skips the checks of its names. The host's own expansion of the list of files is remembered too, and
+    /// a guest may send the same text.
+    #[test]
+    fn a_text_that_may_be_refused_or_rewritten_is_not_plain() {
+        let expanded = format!("SELECT id FROM {ATTACHED_FILES}");
+        for sql in
+            [&expanded, "SELECT * FROM text_search(i, 'a')", "; DROP TABLE t", "/* */ create TEXT INDEX i ON t(a)"]
+        {
+            assert!(!analyze(sql).is_plain, "{sql}");
+        }
+        assert!(analyze("INSERT INTO a_table (created) VALUES (?1)").is_plain);
+    }
+
+    #[test]
+    fn many_names_are_not_remembered() {
+        let literals: Vec<String> = (0..500).map(|number| format!("'{number}'")).collect();
+        let with_many = format!("SELECT a FROM t WHERE a IN ({})", literals.join(","));
+        for (sql, is_remembered) in [("SELECT a FROM t", true), (&with_many, false)] {
+            let analysis = analyze(sql);
+            assert!(analysis.used_names(sql, &Definitions::default()).contains("t"));
+            assert_eq!(analysis.used_names.get().is_some(), is_remembered);
+        }
     }
 }

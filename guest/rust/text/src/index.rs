@@ -76,15 +76,16 @@ impl Changes {
     }
 }
 
-/// Whether `sql` begins with a word after which [`changes`] has to read on.
-pub(crate) fn is_create_or_drop(sql: &str) -> bool {
-    tokens(sql).find(|token| !token.is(";")).is_some_and(|verb| verb.is("create") || verb.is("drop"))
+/// If `sql` begins with CREATE or DROP, that word and the tokens after it.
+pub(crate) fn split_create_or_drop(sql: &str) -> Option<(Token<'_>, impl Iterator<Item = Token<'_>>)> {
+    let mut tokens = tokens(sql).skip_while(|token| token.is(";"));
+    let verb = tokens.next().filter(|verb| verb.is("create") || verb.is("drop"))?;
+    Some((verb, tokens))
 }
 
 /// The changes for `sql`; `None` unless it creates or drops a text index, also by dropping its table.
 pub(crate) fn changes(conn: &Connection, sql: &str, rules: Rules) -> Result<Option<Changes>, Error> {
-    let mut tokens = tokens(sql).skip_while(|token| token.is(";"));
-    let Some(verb) = tokens.next().filter(|verb| verb.is("create") || verb.is("drop")) else { return Ok(None) };
+    let Some((verb, mut tokens)) = split_create_or_drop(sql) else { return Ok(None) };
     let Some(kind) = tokens.next() else { return Ok(None) };
     if verb.is("drop") && (kind.is("table") || kind.is("index")) {
         // The longest valid rest, `IF EXISTS main . name ;`, has six tokens. A seventh shows that there are too many.

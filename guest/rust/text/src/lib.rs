@@ -44,7 +44,7 @@ pub fn rewrite(conn: &rusqlite::Connection, sql: &str, rules: Rules) -> Result<O
 /// Whether `sql` may concern a text index. If not, [`rewrite`] returns `None` for it with any schema and any rules.
 #[must_use]
 pub fn may_rewrite(sql: &str) -> bool {
-    tokens::mentions(sql, "text_") || index::is_create_or_drop(sql)
+    tokens::mentions(sql, "text_") || index::split_create_or_drop(sql).is_some()
 }
 
 /// The statement with its searches and snippets written out; `None` if it has none.
