@@ -31,29 +31,41 @@ pub async fn read(request: http::Request<Body>, bytes_max: usize) -> Result<Requ
     let (head, mut body) = request.into_parts();
     if !head.headers.contains_key(GRPC_ENCODING) {
         match take_whole_message(body, bytes_max).await {
-            Ok(message) => return Ok(Request::from_http(http::Request::from_parts(head, message))),
-            Err(unread) => body = unread,
+            FirstLook::Message(message) => return Ok(Request::from_http(http::Request::from_parts(head, message))),
+            FirstLook::Unread(unread) => body = unread,
         }
     }
     // In a box, so that a call does not hold the decoder's memory while it waits.
     Box::pin(decode(http::Request::from_parts(head, body), bytes_max)).await
 }
 
-/// The message of a body that has arrived in one part, as nearly all do. This spares them the buffers of [`decode`].
-/// Any other body is returned, and can be read again from its beginning.
-async fn take_whole_message(mut body: Body, bytes_max: usize) -> Result<Bytes, Body> {
-    let Some(first) = body.frame().await else { return Err(Body::empty()) };
+/// The result of [`take_whole_message`].
+enum FirstLook {
+    Message(Bytes),
+    /// The body, which can be read again from its beginning.
+    Unread(Body),
+}
+
+/// Takes the message of a body that has arrived in one part, as nearly all do. This spares them the buffers of
+/// [`decode`].
+async fn take_whole_message(mut body: Body, bytes_max: usize) -> FirstLook {
+    let Some(first) = body.frame().await else { return FirstLook::Unread(Body::empty()) };
     let data = first.as_ref().ok().and_then(Frame::data_ref);
     let Some(message) = data.and_then(|data| only_message(data)).filter(|message| message.len() <= bytes_max) else {
-        return Err(with_frames_before([first], body));
+        return FirstLook::Unread(with_frames_before([first], body));
     };
+    // The frame is a slice of the connection's buffer, all of which it would keep alive while the call waits.
+    let message = Bytes::copy_from_slice(message);
+    drop(first);
     loop {
         match body.frame().await {
-            // A copy, because a slice would keep the connection's whole buffer alive.
-            None => return Ok(Bytes::copy_from_slice(message)),
+            None => return FirstLook::Message(message),
             // Some clients end a request with an empty part.
             Some(Ok(frame)) if frame.data_ref().is_some_and(Bytes::is_empty) => {}
-            Some(second) => return Err(with_frames_before([first, second], body)),
+            Some(second) => {
+                let first = Ok(Frame::data(framed(PLAIN, &message)));
+                return FirstLook::Unread(with_frames_before([first, second], body));
+            }
         }
     }
 }
