@@ -1,9 +1,9 @@
 //! The allocator of the feature `arena`. A module's memory is one region that is filled from the bottom, and reset when
 //! it has no live allocation. That is the case after every call of a module that keeps no state in memory.
 //!
-//! It makes fresh instances faster, which take time for each page that they touch and for each growth of their memory.
-//! The arena begins directly after the module's data, in an existing page; the standard allocator would request a new
-//! one first. The drawback is that memory which is freed during a call is reused only if it was the newest allocation.
+//! It makes calls faster: an allocation takes few instructions, and a call touches few pages, each of which the host
+//! must restore. The arena begins directly after the module's data.
+//! The drawback is that memory which is freed during a call is reused only if it was the newest allocation.
 //! So a module that allocates and frees much within one call should not use this feature.
 //!
 //! Addresses and sizes are in bytes.

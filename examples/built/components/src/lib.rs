@@ -23,9 +23,9 @@ const PROFILE: &str = "guest";
 /// The stack is at the bottom of memory, so an overflow is a trap.
 const STACK_BYTES: u32 = 16 * 1024;
 
-/// Bytes that a guest's memory has for its heap from the start. Without them, the heap gets only what the data leaves of
-/// its last page, which may be next to nothing. Each call would then grow the memory, and a host cannot reset such an
-/// instance: it must create a new one for every call.
+/// Size of the heap that a guest's memory has from the start, in bytes. Otherwise the heap gets only what the data
+/// leaves of its last page, which may be next to nothing. Each call would then grow the memory. A host cannot restore
+/// such an instance, and must create a new one for every call.
 const INITIAL_HEAP_BYTES: u32 = 64 * 1024;
 
 /// Runs a build script whose package has the workspace's `root` at this path. A failure becomes an error of the outer

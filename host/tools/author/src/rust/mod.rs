@@ -39,9 +39,9 @@ const STACK_BYTES: u32 = 16 * 1024;
 /// more than [`STACK_BYTES`].
 const STACK_WITH_CRATES_BYTES: u32 = 128 * 1024;
 
-/// Bytes that the module's memory has for its heap from the start. Without them, the heap gets only what the data leaves of
-/// its last page, which may be next to nothing. Each call would then grow the memory, and a host cannot reset such an
-/// instance: it must create a new one for every call.
+/// Size of the heap that the module's memory has from the start, in bytes. Otherwise the heap gets only what the data
+/// leaves of its last page, which may be next to nothing. Each call would then grow the memory. A host cannot restore
+/// such an instance, and must create a new one for every call.
 const INITIAL_HEAP_BYTES: u32 = 64 * 1024;
 
 /// Builds the project's component into the file `out`. Passes cargo's output to `say`, line by line.
