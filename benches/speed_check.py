@@ -286,7 +286,7 @@ class SpeedCheck:
             "figures": figures,
             "errors": list(self.errors.values()),
             "seconds": self.seconds,
-            "cores": len(os.sched_getaffinity(0)),
+            "cores": os.cpu_count(),
             "elapsed_seconds": round(time.monotonic() - self.started_at),
         }
 
