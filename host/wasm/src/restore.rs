@@ -119,6 +119,18 @@ struct Part {
 }
 
 impl Part {
+    /// Saves the part's globals, and notes its written pages. `original` is the image of its memory.
+    fn record(store: &mut Store, func: Func, original: &[u8], pages: &PageMap) -> Option<Part> {
+        call_part(store, func, /* save */ true, |memory| {
+            if memory.len() != original.len() {
+                return None;
+            }
+            let has_no_huge_pages = pages.forbid_huge_pages(memory);
+            let always_compare = pages.written_pages(memory)?;
+            Some(Part { func, always_compare, listed_pages: Vec::new(), has_no_huge_pages })
+        })
+    }
+
     /// Lists the pages that may differ from the image. Returns `None` if they are unknown.
     fn list_pages(&mut self, memory: &[u8], pages: &PageMap) -> Option<()> {
         let written = pages.written_pages(memory)?;
@@ -138,22 +150,15 @@ impl RestoreState {
         image: Arc<MemoryImage>,
         pages: &PageMap,
     ) -> Option<RestoreState> {
-        let save = |(part, original): (&ComponentExportIndex, &Vec<u8>)| {
-            let func = instance.get_func(&mut *store, part)?;
-            call_part(store, func, /* save */ true, |memory| {
-                if memory.len() != original.len() {
-                    return None;
-                }
-                let has_no_huge_pages = pages.forbid_huge_pages(memory);
-                let always_compare = pages.written_pages(memory)?;
-                Some(Part { func, always_compare, listed_pages: Vec::new(), has_no_huge_pages })
-            })
-        };
-        let parts = parts.iter().zip(&image.memories).map(save).collect::<Option<_>>()?;
+        let mut recorded_parts = Vec::new();
+        for (export, original) in parts.iter().zip(&image.memories) {
+            let func = instance.get_func(&mut *store, export)?;
+            recorded_parts.push(Part::record(store, func, original, pages)?);
+        }
         Some(RestoreState {
             digest,
             image,
-            parts,
+            parts: recorded_parts,
             faults_at_listing: None,
             wasted_bytes: 0,
             restore_count: 0,
@@ -176,7 +181,6 @@ impl RestoreState {
         let has_had_no_fault = faults.is_some() && faults == self.faults_at_listing;
         // Released pages must leave the lists at the next restore, because comparing them would map them again.
         self.faults_at_listing = if releases_pages { None } else { faults };
-
         self.has_reused_lists = has_had_no_fault && self.parts.iter().all(|part| part.has_no_huge_pages);
 
         let mut own_bytes = 0;
