@@ -87,7 +87,7 @@ keys! {
     "tls.http.cert", tls.http.cert, path, "FILE", "Certificate that the HTTP port presents";
     "tls.http.key", tls.http.key, path, "FILE", "Private key of tls.http.cert";
     "tls.http.ca", tls.http.ca, path, "FILE", "If set, the HTTP port requires a certificate of one of these CAs";
-    "tls.http.plaintext", tls.http.plaintext, plaintext, "MODE", "Connections without TLS to an HTTP port that has it: refuse or accept";
+    "tls.http.plaintext", tls.http.plaintext, plaintext, "MODE", "Connections without TLS to an HTTP port that has it: refuse or accept; with a managed certificate and without tls.http.ca, the default is accept";
     "tls.public.certs", tls.public.certs, texts, "FILE,…", "Certificates that the client port presents to those who ask for one of their names";
     "tls.public.keys", tls.public.keys, texts, "FILE,…", "Private keys of tls.public.certs, in the same order";
     "tls.acme.url", tls.acme.url, text, "URL", "ACME directory of the CA that signs tls.acme.domains; naming it accepts its terms of service";
@@ -143,7 +143,7 @@ keys! {
     "events.memory_max", events.memory_max, size, "SIZE", "Bytes of the queues and topics of all subscribers; by default less if memory_max is below 4GiB";
     "events.slow_time", events.slow_time, duration, "TIME", "Time for which a subscriber may take no events while some wait; then it is disconnected";
     "destinations.loopback", destinations.loopback, boolean, "BOOL", "Every module may call every port on this computer's loopback addresses; for development";
-    "secrets.key_file", secrets.key_file, path, "FILE", "File with the keys that encrypt secrets, outside the data folder and the same on all hosts; empty: no secrets";
+    "secrets.key_file", secrets.key_file, path, "FILE", "File with the keys that encrypt secrets, outside the data folder and the same on all hosts; empty: the key in the folder of managed certificates, or else no secrets";
     "machine.fuel", machine.fuel, count, "N", "Initial limit of a new machine (change it with telegraft machine limits): Wasm fuel of one call";
     "machine.memory_bytes", machine.memory_bytes, size, "SIZE", "Initial limit of a new machine: linear memory of one instance";
     "machine.sql_steps", machine.sql_steps, count, "N", "Initial limit of a new machine: SQLite virtual machine steps of one call";
