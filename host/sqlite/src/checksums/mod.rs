@@ -21,6 +21,7 @@
 )]
 
 mod gather;
+mod journal_head;
 mod layer;
 mod quota;
 mod temporary;
@@ -227,7 +228,7 @@ unsafe extern "C" fn open(
             return wal::watch(name, file);
         }
         if code == ffi::SQLITE_OK && flags & temporary::KINDS != 0 {
-            temporary::watch(file);
+            temporary::watch(file, flags);
             return code;
         }
         if code != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {

@@ -1,17 +1,18 @@
 //! Reports the growth of a writer's temporary files to the [`SpaceGuard`] of its database. They hold sorts, temporary
 //! tables, and the old pages with which an entry can be undone, so they can be as large as the data.
+//! The last kind, the statement journal, begins [in memory](super::journal_head).
 
 use std::{
     ffi::{CStr, OsStr, c_int, c_void},
     os::unix::ffi::OsStrExt as _,
     path::Path,
-    ptr,
+    ptr, slice,
     sync::{Arc, OnceLock},
 };
 
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_int64, sqlite3_io_methods};
 
-use super::{layer::layer_data, quota};
+use super::{journal_head::JournalHead, layer::layer_data, quota};
 use crate::space::SpaceGuard;
 
 /// The kinds of temporary files (<https://www.sqlite.org/tempfiles.html>).
@@ -23,27 +24,42 @@ pub(super) const KINDS: c_int = ffi::SQLITE_OPEN_TEMP_DB
 /// The system's methods for these files, and ours.
 static METHODS: OnceLock<(&sqlite3_io_methods, sqlite3_io_methods)> = OnceLock::new();
 
-/// What the [`layer_data`] of a temporary file has.
+/// What the [`layer_data`] of a temporary file has, in a box.
 struct TemporaryFile {
     /// `None` for the file of a read, which its SQL steps bound.
     room: Option<Arc<SpaceGuard>>,
     bytes: u64,
+    /// Only a statement journal has one. SQLite neither truncates such a file nor asks for its size.
+    head: Option<JournalHead>,
 }
 
-/// Gives a temporary file that the system has just opened our methods. The system has one set for all files without
-/// locks.
+impl TemporaryFile {
+    /// The part of `length` bytes at `offset` that is kept in memory. It is a prefix of them.
+    fn part_in_memory(&mut self, offset: sqlite3_int64, length: usize) -> &mut [u8] {
+        match &mut self.head {
+            Some(head) => head.overlap(offset.unsigned_abs(), length),
+            None => &mut [],
+        }
+    }
+}
+
+/// Gives our methods to a temporary file that the system has just opened with `flags`. The system has one set for all
+/// files without locks.
 ///
 /// # Safety
 ///
 /// SQLite must have allocated the file for this layer.
-pub(super) unsafe fn watch(file: *mut sqlite3_file) {
+pub(super) unsafe fn watch(file: *mut sqlite3_file, flags: c_int) {
     // SAFETY: an open file has methods, which live forever. `close` drops what is written here.
     unsafe {
         let Some(system) = (*file).pMethods.as_ref() else { return };
-        let ours = sqlite3_io_methods { xWrite: Some(write), xClose: Some(close), ..*system };
+        let ours = sqlite3_io_methods { xRead: Some(read), xWrite: Some(write), xClose: Some(close), ..*system };
         let (first_seen, ours) = METHODS.get_or_init(|| (system, ours));
         if ptr::eq(*first_seen, system) {
-            layer_data::<TemporaryFile>(file).write(TemporaryFile { room: SpaceGuard::of_this_thread(), bytes: 0 });
+            let is_statement_journal = flags & ffi::SQLITE_OPEN_SUBJOURNAL != 0;
+            let head = if is_statement_journal { JournalHead::reserve() } else { None };
+            let temporary = TemporaryFile { room: SpaceGuard::of_this_thread(), bytes: 0, head };
+            layer_data::<Box<TemporaryFile>>(file).write(Box::new(temporary));
             (*file).pMethods = ours;
         }
     }
@@ -58,7 +74,26 @@ fn folder() -> Option<&'static Path> {
     }
 }
 
-/// Writes as the system does, if there is room.
+/// Reads from memory what is kept there, and the rest from the file.
+unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
+    let Some(system_read) = METHODS.get().and_then(|(system, _)| system.xRead) else {
+        return ffi::SQLITE_IOERR_READ;
+    };
+    // SAFETY: `watch` has written the value, and SQLite uses a file on one thread at a time.
+    let temporary = unsafe { &mut *layer_data::<Box<TemporaryFile>>(file) };
+    let in_memory = temporary.part_in_memory(offset, amount.unsigned_abs() as usize);
+    let done = in_memory.len() as c_int;
+    // SAFETY: SQLite's buffer has `amount` bytes, and `in_memory` has at most so many.
+    unsafe {
+        ptr::copy_nonoverlapping(in_memory.as_ptr(), to.cast(), in_memory.len());
+        if done == amount {
+            return ffi::SQLITE_OK;
+        }
+        system_read(file, to.byte_add(in_memory.len()), amount - done, offset + i64::from(done))
+    }
+}
+
+/// Writes to memory what is kept there, and the rest to the file, if the disk has room for all.
 unsafe extern "C" fn write(
     file: *mut sqlite3_file,
     from: *const c_void,
@@ -69,23 +104,32 @@ unsafe extern "C" fn write(
         return ffi::SQLITE_IOERR_WRITE;
     };
     // SAFETY: `watch` has written the value, and SQLite uses a file on one thread at a time.
-    let temporary = unsafe { &mut *layer_data::<TemporaryFile>(file) };
+    let temporary = unsafe { &mut *layer_data::<Box<TemporaryFile>>(file) };
     let end = offset.unsigned_abs() + u64::from(amount.unsigned_abs());
     let growth = end.saturating_sub(temporary.bytes);
     temporary.bytes += growth;
     if growth > 0 && temporary.room.as_ref().is_some_and(|room| !room.admits_temporary(growth, folder())) {
         return ffi::SQLITE_FULL;
     }
-    // SAFETY: the arguments are SQLite's, passed on unchanged.
-    unsafe { quota::map_write_error(file, system_write(file, from, amount, offset)) }
+    let in_memory = temporary.part_in_memory(offset, amount.unsigned_abs() as usize);
+    let done = in_memory.len() as c_int;
+    // SAFETY: SQLite's buffer has `amount` bytes, and `in_memory` has at most so many.
+    unsafe {
+        in_memory.copy_from_slice(slice::from_raw_parts(from.cast(), in_memory.len()));
+        if done == amount {
+            return ffi::SQLITE_OK;
+        }
+        let code = system_write(file, from.byte_add(in_memory.len()), amount - done, offset + i64::from(done));
+        quota::map_write_error(file, code)
+    }
 }
 
 /// The `xClose` of a temporary file. Drops this layer's data, releases the disk space that the file has reserved, and
 /// closes the file.
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
-    let temporary = unsafe { layer_data::<TemporaryFile>(file).read() };
-    if let Some(room) = temporary.room {
+    let temporary = unsafe { layer_data::<Box<TemporaryFile>>(file).read() };
+    if let Some(room) = &temporary.room {
         room.release_temporary(temporary.bytes);
     }
     let system_close = METHODS.get().and_then(|(system, _)| system.xClose);
