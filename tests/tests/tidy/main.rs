@@ -6,6 +6,7 @@ mod excerpts;
 mod imports;
 mod layers;
 mod links;
+mod profiled_build;
 mod release_check;
 mod style;
 mod tree;
