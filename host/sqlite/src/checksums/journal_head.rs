@@ -7,30 +7,69 @@
 
 use telegraft_ports::memory::{HOST, Holder, MemoryReservation};
 
-/// Size of the part that stays in memory, in bytes. Each entry writes the journal from its beginning again.
-const HEAD_BYTES: usize = 512 << 10;
+/// Maximum size of the part that stays in memory, in bytes. Each entry writes the journal from its beginning again.
+const HEAD_BYTES_MAX: usize = 512 << 10;
+/// The head grows by blocks of this size. The allocator would map larger ones anew for each transaction.
+const BLOCK_BYTES: usize = 64 << 10;
 
-/// The first [`HEAD_BYTES`] of a statement journal. The file has the rest, at the offsets that SQLite has chosen.
+/// The first bytes of a statement journal. The file has the rest, at the offsets that SQLite has chosen.
 pub(super) struct JournalHead {
-    bytes: Vec<u8>,
-    _reservation: MemoryReservation,
+    blocks: Vec<Vec<u8>>,
+    /// The size to which the head may grow. It falls when the host has no memory for a block, because the bytes after
+    /// the last block are in the file from then on.
+    bytes_max: usize,
+    reservation: MemoryReservation,
 }
 
 impl JournalHead {
-    /// `None` if the host is short of memory. The whole journal is then in the file.
-    pub(super) fn reserve() -> Option<JournalHead> {
-        let reservation = HOST.reserve_for_cache(Holder::Writers, HEAD_BYTES as u64)?;
-        Some(JournalHead { bytes: Vec::with_capacity(HEAD_BYTES), _reservation: reservation })
+    pub(super) fn new() -> JournalHead {
+        let reservation = HOST.empty_reservation(Holder::Writers);
+        JournalHead { blocks: Vec::new(), bytes_max: HEAD_BYTES_MAX, reservation }
     }
 
-    /// The part of the head that `length` bytes at `offset` cover. As in a file, what was never written is zero.
-    pub(super) fn overlap(&mut self, offset: u64, length: usize) -> &mut [u8] {
-        let Some(start) = usize::try_from(offset).ok().filter(|start| *start < HEAD_BYTES) else { return &mut [] };
-        let end = HEAD_BYTES.min(start + length);
-        if self.bytes.len() < end {
-            self.bytes.resize(end, 0);
+    /// Stores as many of the first `bytes` as belong to the head, and returns their number.
+    pub(super) fn write(&mut self, offset: usize, bytes: &[u8]) -> usize {
+        self.grow_to(offset + bytes.len());
+        let mut done = 0;
+        while let Some(part) = self.part_of_block(offset + done, bytes.len() - done) {
+            part.copy_from_slice(&bytes[done..done + part.len()]);
+            done += part.len();
         }
-        &mut self.bytes[start..end]
+        done
+    }
+
+    /// Fills as many of the buffer's first bytes as the head has, and returns their number.
+    pub(super) fn read(&mut self, offset: usize, buffer: &mut [u8]) -> usize {
+        let mut done = 0;
+        while let Some(part) = self.part_of_block(offset + done, buffer.len() - done) {
+            buffer[done..done + part.len()].copy_from_slice(part);
+            done += part.len();
+        }
+        done
+    }
+
+    fn size(&self) -> usize {
+        self.blocks.len() * BLOCK_BYTES
+    }
+
+    /// Adds blocks until the head has `end` bytes, or may grow no further.
+    fn grow_to(&mut self, end: usize) {
+        while self.size() < end.min(self.bytes_max) {
+            let next_size = self.size() + BLOCK_BYTES;
+            if self.reservation.try_set(next_size as u64) {
+                self.blocks.push(vec![0; BLOCK_BYTES]);
+            } else {
+                self.bytes_max = self.size();
+            }
+        }
+    }
+
+    /// Up to `length` bytes from `offset` on, within one block. `None` if there are none.
+    fn part_of_block(&mut self, offset: usize, length: usize) -> Option<&mut [u8]> {
+        let block = self.blocks.get_mut(offset / BLOCK_BYTES)?;
+        let start = offset % BLOCK_BYTES;
+        let end = BLOCK_BYTES.min(start + length);
+        (start < end).then(|| &mut block[start..end])
     }
 }
 
@@ -38,6 +77,24 @@ impl JournalHead {
 mod tests {
     use rusqlite::Connection;
     use tempfile::TempDir;
+
+    use super::*;
+
+    #[test]
+    fn the_head_takes_only_the_blocks_that_it_needs_and_may_have() {
+        let journal: Vec<u8> = (0..=u8::MAX).cycle().step_by(7).take(3 * BLOCK_BYTES - 100).collect();
+        for (bytes_max, block_count) in [(0, 0), (2 * BLOCK_BYTES, 2), (HEAD_BYTES_MAX, 3)] {
+            let mut head = JournalHead { bytes_max, ..JournalHead::new() };
+            let kept_bytes = journal.len().min(bytes_max);
+            assert_eq!(head.write(0, &journal), kept_bytes);
+            assert_eq!(head.blocks.len(), block_count);
+
+            let mut buffer = vec![0; journal.len() - 5];
+            let read_bytes = head.read(5, &mut buffer);
+            assert_eq!(read_bytes, kept_bytes.saturating_sub(5));
+            assert!(buffer[..read_bytes] == journal[5..5 + read_bytes]);
+        }
+    }
 
     /// Opens a database with 400 rows, each of which fills a page, and begins a transaction.
     fn database() -> (Connection, TempDir) {

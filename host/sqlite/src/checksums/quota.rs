@@ -73,6 +73,10 @@ mod tests {
             ("the WAL", "INSERT INTO t VALUES (1)"),
             ("the database", "PRAGMA wal_checkpoint(TRUNCATE)"),
             ("a temporary file", "INSERT INTO spilled SELECT zeroblob(1000000)"),
+            (
+                "a statement journal",
+                "BEGIN; INSERT INTO t SELECT zeroblob(700000); SAVEPOINT s; UPDATE t SET v = randomblob(700000)",
+            ),
         ];
         for (file, sql) in writes {
             for (errno, kind) in [(Errno::EDQUOT, FaultKind::NoSpace), (Errno::EIO, FaultKind::Other)] {

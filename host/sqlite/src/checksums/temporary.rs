@@ -33,16 +33,6 @@ struct TemporaryFile {
     head: Option<JournalHead>,
 }
 
-impl TemporaryFile {
-    /// The part of `length` bytes at `offset` that is kept in memory. It is a prefix of them.
-    fn part_in_memory(&mut self, offset: sqlite3_int64, length: usize) -> &mut [u8] {
-        match &mut self.head {
-            Some(head) => head.overlap(offset.unsigned_abs(), length),
-            None => &mut [],
-        }
-    }
-}
-
 /// Gives our methods to a temporary file that the system has just opened with `flags`. The system has one set for all
 /// files without locks.
 ///
@@ -57,7 +47,7 @@ pub(super) unsafe fn watch(file: *mut sqlite3_file, flags: c_int) {
         let (first_seen, ours) = METHODS.get_or_init(|| (system, ours));
         if ptr::eq(*first_seen, system) {
             let is_statement_journal = flags & ffi::SQLITE_OPEN_SUBJOURNAL != 0;
-            let head = if is_statement_journal { JournalHead::reserve() } else { None };
+            let head = is_statement_journal.then(JournalHead::new);
             let temporary = TemporaryFile { room: SpaceGuard::of_this_thread(), bytes: 0, head };
             layer_data::<Box<TemporaryFile>>(file).write(Box::new(temporary));
             (*file).pMethods = ours;
@@ -81,16 +71,15 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     };
     // SAFETY: `watch` has written the value, and SQLite uses a file on one thread at a time.
     let temporary = unsafe { &mut *layer_data::<Box<TemporaryFile>>(file) };
-    let in_memory = temporary.part_in_memory(offset, amount.unsigned_abs() as usize);
-    let done = in_memory.len() as c_int;
-    // SAFETY: SQLite's buffer has `amount` bytes, and `in_memory` has at most so many.
-    unsafe {
-        ptr::copy_nonoverlapping(in_memory.as_ptr(), to.cast(), in_memory.len());
-        if done == amount {
-            return ffi::SQLITE_OK;
-        }
-        system_read(file, to.byte_add(in_memory.len()), amount - done, offset + i64::from(done))
+    // SAFETY: SQLite's buffer has `amount` bytes.
+    let buffer = unsafe { slice::from_raw_parts_mut(to.cast(), amount.unsigned_abs() as usize) };
+    let done = temporary.head.as_mut().map_or(0, |head| head.read(offset.unsigned_abs() as usize, buffer));
+    let rest = &mut buffer[done..];
+    if rest.is_empty() {
+        return ffi::SQLITE_OK;
     }
+    // SAFETY: the file is SQLite's, and the pointer and the length are those of one slice.
+    unsafe { system_read(file, rest.as_mut_ptr().cast(), rest.len() as c_int, offset + done as i64) }
 }
 
 /// Writes to memory what is kept there, and the rest to the file, if the disk has room for all.
@@ -111,15 +100,16 @@ unsafe extern "C" fn write(
     if growth > 0 && temporary.room.as_ref().is_some_and(|room| !room.admits_temporary(growth, folder())) {
         return ffi::SQLITE_FULL;
     }
-    let in_memory = temporary.part_in_memory(offset, amount.unsigned_abs() as usize);
-    let done = in_memory.len() as c_int;
-    // SAFETY: SQLite's buffer has `amount` bytes, and `in_memory` has at most so many.
+    // SAFETY: SQLite's buffer has `amount` bytes.
+    let bytes = unsafe { slice::from_raw_parts(from.cast(), amount.unsigned_abs() as usize) };
+    let done = temporary.head.as_mut().map_or(0, |head| head.write(offset.unsigned_abs() as usize, bytes));
+    let rest = &bytes[done..];
+    if rest.is_empty() {
+        return ffi::SQLITE_OK;
+    }
+    // SAFETY: the file is SQLite's, and the pointer and the length are those of one slice.
     unsafe {
-        in_memory.copy_from_slice(slice::from_raw_parts(from.cast(), in_memory.len()));
-        if done == amount {
-            return ffi::SQLITE_OK;
-        }
-        let code = system_write(file, from.byte_add(in_memory.len()), amount - done, offset + i64::from(done));
+        let code = system_write(file, rest.as_ptr().cast(), rest.len() as c_int, offset + done as i64);
         quota::map_write_error(file, code)
     }
 }
