@@ -39,14 +39,22 @@ fn build(clone: &Path) -> Result<(bool, String)> {
 }
 
 #[test]
-fn the_program_is_trained_again_after_a_change_of_its_code_or_a_failure_but_not_of_the_docs() -> Result<()> {
+fn the_program_is_trained_again_after_a_change_of_its_code_or_a_failure_but_not_of_docs_or_tests() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let clone = folder.path();
     write_file(&clone.join("tools/pgo/build"), &fs::read_to_string(root().join("tools/pgo/build"))?)?;
     for (name, script) in STAND_INS {
         write_file(&clone.join(name), &format!("#!/bin/sh\n{script}\n"))?;
     }
-    for name in ["Cargo.toml", "Cargo.lock", "rust-toolchain.toml", "host/lib.rs", "proto/a.proto", "wit/a.wit"] {
+    for name in [
+        "Cargo.toml",
+        "Cargo.lock",
+        "rust-toolchain.toml",
+        "host/lib.rs",
+        "guest/rust/lib.rs",
+        "proto/a.proto",
+        "wit/a.wit",
+    ] {
         write_file(&clone.join(name), "first")?;
     }
     let expect = |has_succeeded: bool, steps: &str| {
@@ -59,11 +67,13 @@ fn the_program_is_trained_again_after_a_change_of_its_code_or_a_failure_but_not_
     ensure!(clone.join("target/telegraft").exists());
     write_file(&clone.join("docs/start.md"), "edited")?;
     write_file(&clone.join("host/README.md"), "edited")?;
+    write_file(&clone.join("host/tests/main.rs"), "edited")?;
     expect(true, "use")?;
 
     write_file(&clone.join("host/lib.rs"), "second")?;
     write_file(&clone.join("failing"), "")?;
     expect(false, "clean generate train")?;
+    expect(false, "generate train")?;
     // The build folder has crates with counters now, although the sources are again those of the first counts.
     write_file(&clone.join("host/lib.rs"), "first")?;
     fs::remove_file(clone.join("failing"))?;
