@@ -115,7 +115,10 @@ LOADS = (
         name="memory",
         arguments="--module chat.wasm --idle 1 --machines {machines}",
         check_line=check_machines,
-        figures=(Figure("idle_memory_mb", "idle host, {machines:,} machines, MB", "idle_memory_mb", tolerance=0.10),),
+        # How much of the program's file is resident depends on the kernel's cache, and varies by more than the tolerance.
+        figures=(
+            Figure("idle_own_memory_mb", "idle host, {machines:,} machines, MB", "idle_own_memory_mb", tolerance=0.10),
+        ),
         rounds=1,
         machines=1_000,
     ),

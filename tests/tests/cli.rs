@@ -427,6 +427,8 @@ async fn the_benchmark_measures_idle_hosts_and_two_rates() -> Result<()> {
         found["hosts"] == 10 && found["idle_cpu_percent_mean"].is_number() && found["cpu_us_per_write"][1].is_number(),
         "{found}"
     );
+    let memory = |key: &str| found[key][0].as_u64().unwrap_or_default();
+    ensure!((1..memory("idle_memory_mb")).contains(&memory("idle_own_memory_mb")), "{found}");
     Ok(())
 }
 

@@ -145,16 +145,19 @@ pub async fn idle(cluster: &mut Cluster, pause: Duration, measured: Duration) ->
     cluster.check_alive()?;
     let mut percents = Vec::new();
     let mut memory = Vec::new();
+    let mut own_memory = Vec::new();
     for (id, used) in (1..).zip(usage_between(&before.hosts, &cluster.usage())) {
         let used = used.ok_or_else(|| Failure::refused(format!("cannot read the CPU time of host {id} from /proc")))?;
         let percent = used.cpu_percent(before.at.elapsed().as_secs_f64());
         stderr_line(format_args!("host {id} used {percent:.2}% of a core and {} MB while idle", used.memory_mb));
         percents.push(percent);
         memory.push(used.memory_mb);
+        own_memory.push(used.own_memory_mb);
     }
     let most = percents.iter().copied().fold(0.0, f64::max);
     Ok(json!({
-        "idle_cpu_percent": percents, "idle_cpu_percent_max": most, "idle_memory_mb": memory, "seconds": measured.as_secs(),
+        "idle_cpu_percent": percents, "idle_cpu_percent_max": most, "idle_memory_mb": memory,
+        "idle_own_memory_mb": own_memory, "seconds": measured.as_secs(),
     }))
 }
 
