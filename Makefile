@@ -1,6 +1,6 @@
 # All tasks of this repository; `make` without arguments lists them.
 #
-# The packages and the benchmarks use the profile `release` in Cargo.toml, or `full` with PGO=1. All other tasks use the quick
+# The packages and the benchmarks use the profile `full` in Cargo.toml, or `release` with PGO=0. All other tasks use the quick
 # build (`dev`) and one set of features (--workspace): another would compile the dependencies a second time.
 
 SHELL := bash
@@ -20,6 +20,8 @@ DIST := $(abspath $(TARGET_DIR))/dist
 WITH_ZIG = PATH="$(DIST)/tools/bin:$$PATH" CARGO=$(CARGO)
 OPTIMIZED := $(DIST)/$(ARCH)-unknown-linux-gnu/release/telegraft
 PROFILED := $(TARGET_DIR)/pgo/telegraft
+# Profile-guided optimization runs the program, which this computer cannot do for another processor.
+PGO ?= $(if $(FOREIGN),0,1)
 # The program of the packages and the benchmarks.
 SHIPPED := $(if $(filter 1,$(PGO)),$(PROFILED),$(OPTIMIZED))
 MODULES := $(TARGET_DIR)/modules
@@ -201,9 +203,9 @@ sim-defects: announce ## Reintroduce known bugs, one at a time; show which check
 	@$(CARGO) test --quiet --workspace --test worlds --features telegraft-sim/defects $(FAST_SIM) found_seeds
 	@$(SIM) defects --times $(HUNTS) $(if $(ONLY),--only $(ONLY))
 
-# With FAST=1, the hosts of the campaign of faults are the optimized program.
-HOSTS = $(if $(filter 1,$(FAST)),optimized)
-WITH_HOSTS = $(if $(filter 1,$(FAST)),TELEGRAFT_BIN=$(abspath $(OPTIMIZED)))
+# With FAST=1, the hosts of the campaign of faults are the program of the packages.
+HOSTS = $(if $(filter 1,$(FAST)),shipped)
+WITH_HOSTS = $(if $(filter 1,$(FAST)),TELEGRAFT_BIN=$(abspath $(SHIPPED)))
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
 # Optimizes the crates in which worlds spend their time. The libraries stay those of the usual build.
 FAST_HOSTS := $(foreach name,client directory log machine node ports program proto server worlds \
@@ -390,24 +392,22 @@ optimized-release: setup ## Build the newest release as `cargo install` does, on
 	AS_RELEASED=1 CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE)-optimized $(TARGET_DIR)
 	@echo "The release is $(BUILT_RELEASE)-optimized/telegraft. make speed-check compares the program with it."
 
+# Both programs are built without a profile, whose gain would hide a loss in the code.
 .PHONY: speed-check
-speed-check: shipped $(if $(PREVIOUS),,optimized-release) ## Fail if a headline figure is worse than in the newest release [PREVIOUS="PROGRAM…"] [ARGS="--only writes"]
-	python3 -B benches/speed_check.py $(SHIPPED) $(or $(PREVIOUS),$(BUILT_RELEASE)-optimized/telegraft) \
+speed-check: optimized $(if $(PREVIOUS),,optimized-release) ## Fail if a headline figure is worse than in the newest release [PREVIOUS="PROGRAM…"] [ARGS="--only writes"]
+	python3 -B benches/speed_check.py $(OPTIMIZED) $(or $(PREVIOUS),$(BUILT_RELEASE)-optimized/telegraft) \
 	  --data $(TARGET_DIR)/bench $(ARGS)
 
 ##@ Package
 
-.PHONY: optimized
-optimized: announce setup-zig ## The program of the packages and the benchmarks, in target/dist [ARCH=aarch64]
-	$(WITH_ZIG) CARGO_TARGET_DIR=$(DIST) tools/dist/compile $(ARCH) release
-
 .PHONY: profiled
-profiled: setup setup-zig setup-curl setup-llvm-tools ## The program that they use with PGO=1: profile-guided, as target/pgo/telegraft
+profiled: setup setup-zig setup-curl setup-llvm-tools ## The program of the packages and the benchmarks: profile-guided, as target/pgo/telegraft
 	@test -z "$(FOREIGN)" || { echo "PGO=1 puts load on the program, so build it on $(ARCH)." >&2; exit 2; }
-	@if ! test -x $(PROFILED) || test -n "$$(find . \( -samefile $(TARGET_DIR) -o -name .git -o -name .cargo -o -name node_modules \) -prune -o -type f -newer $(PROFILED) -print -quit)"; then \
-	  echo "This compiles the program twice, with all optimization."; \
-	  $(WITH_ZIG) tools/pgo/build $(dir $(PROFILED)); \
-	fi
+	@$(WITH_ZIG) tools/pgo/build $(dir $(PROFILED))
+
+.PHONY: optimized
+optimized: announce setup-zig ## The program that they use with PGO=0 or for another processor, in target/dist [ARCH=aarch64]
+	$(WITH_ZIG) CARGO_TARGET_DIR=$(DIST) tools/dist/compile $(ARCH) release
 
 .PHONY: shipped
 shipped: $(if $(filter 1,$(PGO)),profiled,optimized)
@@ -419,11 +419,11 @@ IMAGE ?= localhost/telegraft:latest
 BASE ?= docker.io/library/$(shell . /etc/os-release && echo "$$ID:$$VERSION_CODENAME$$(test $$ID != debian || echo -slim)")
 
 .PHONY: dist
-dist: setup-package setup-node shipped ## The files of a release, in target/package: archive, Debian, npm, wheels [ARCH=aarch64] [PGO=1]
+dist: setup-package setup-node shipped ## The files of a release, in target/package: archive, Debian, npm, wheels [ARCH=aarch64] [PGO=0]
 	@$(WITH_ZIG) tools/dist/pack $(SHIPPED) $(PACKAGES)
 
 .PHONY: package
-package: setup-package shipped ## Only the Debian package, as target/package/telegraft.deb [PGO=1]
+package: setup-package shipped ## Only the Debian package, as target/package/telegraft.deb [PGO=0]
 	@$(WITH_ZIG) deploy/debian/build $(SHIPPED) $(PACKAGES)
 
 .PHONY: image
@@ -442,7 +442,7 @@ release-check: ## Every check that .ci/run leaves out, with one line for each; c
 	@tools/release-check $(TARGET_DIR)/release-check $(or $(ONLY),$(RELEASE_CHECKS))
 
 .PHONY: optimized-check
-optimized-check: setup-tests setup-package shipped ## Run the hostile modules and SQL with the packages' program, and mix it with the quick build [ARCH=aarch64] [PGO=1]
+optimized-check: setup-tests setup-package shipped ## Run the hostile modules and SQL with the packages' program, and mix it with the quick build [ARCH=aarch64] [PGO=0]
 	$(CARGO) build --workspace $(TESTED) --test cluster
 	TELEGRAFT_BIN=$(abspath $(SHIPPED)) $(if $(FOREIGN),tools/dist/emulate $(SHIPPED)) $(NEXTEST) --test cluster $(ARGS) \
 	  --ignore-default-filter --run-ignored all --filterset 'test(/^(hostile|sql|upgrade::builds)::/)'

@@ -89,7 +89,8 @@ jobs:
         with:
           node-version: 26
       # Without a cache, so that a release contains nothing that another run has built.
-      - run: make dist dist-check
+      # The profile differs from build to build, so this very program must be shown to give the usual results.
+      - run: make dist dist-check optimized-check
       - uses: actions/upload-artifact@v7
         with:
           name: telegraft-${{ runner.arch }}
