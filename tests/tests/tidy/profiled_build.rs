@@ -1,5 +1,5 @@
 //! `tools/pgo/build` takes new counts only when they may be outdated, and never uses incomplete ones. The real steps take
-//! half an hour, so scripts stand in for them here. `make optimized-check` runs the real ones.
+//! many minutes, so scripts stand in for them here. `make optimized-check` runs the real ones.
 
 use std::{env, fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command};
 

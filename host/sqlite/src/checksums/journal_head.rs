@@ -3,7 +3,7 @@
 //!
 //! SQLite moves the journal to a file when it exceeds 64 KiB, which a write with a few statements and indexes reaches.
 //! Until the transaction ends, each page of each later entry then takes two system calls. SQLite's own threshold cannot
-//! be raised, because it is also the size of a block, and [long blocks](crate::budget) decide results.
+//! be raised far, because it is also the size of a block, and [long blocks](crate::budget) decide results.
 
 use telegraft_ports::memory::{HOST, Holder, MemoryReservation};
 
