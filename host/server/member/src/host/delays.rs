@@ -18,6 +18,9 @@ const SLOW_SYNCS_IN_A_ROW: usize = 3;
 const SLOW_SYNC: Duration = Duration::from_millis(250);
 /// A disk is slow if its syncs take this many times the median of the other hosts' disks.
 const SLOW_FACTOR: u32 = 10;
+/// A slow disk stays slow down to this factor. The others report their longest recent sync, so with one factor for
+/// both directions, a single longer sync there would end the verdict, and healing could move a replica here.
+const STILL_SLOW_FACTOR: u32 = 2;
 /// An overdue wait for the disk holds the host up if it has lasted this many times that median.
 const STALL_FACTOR: u32 = 4;
 /// Time without a sync after which the disk is probed.
@@ -170,8 +173,9 @@ impl Delays {
         let others_median = others.get(others.len().saturating_sub(1) / 2).copied();
         let observations = &mut *self.observations.lock();
         let (own_time, name) = observations.sync_time();
+        let factor = if observations.slow.is_some() { STILL_SLOW_FACTOR } else { SLOW_FACTOR };
         observations.slow = match others_median {
-            Some(others_time) if own_time >= SLOW_SYNC.max(others_time * SLOW_FACTOR) => {
+            Some(others_time) if own_time >= SLOW_SYNC.max(others_time * factor) => {
                 Some(SlowDisk { name, own_time, others_time })
             }
             _ => None,
@@ -270,6 +274,21 @@ mod tests {
         assert_eq!(judged(&[400, 400, 400], &[], &[300, 300]), (false, vec![]));
         assert_eq!(judged(&[100, 100, 100], &[], &[1, 1]), (false, vec![]));
         assert_eq!(judged(&[400, 400, 400], &[], &[]), (false, vec![]));
+    }
+
+    #[test]
+    fn a_slow_disk_stays_slow_when_single_syncs_of_the_other_hosts_take_longer() {
+        let delays = Delays::default();
+        let is_slow = |own_time, others_time| {
+            (0..SLOW_SYNCS_IN_A_ROW).for_each(|_| delays.record_sync(ms(own_time)));
+            delays.advance(ms(500), BTreeMap::new(), vec![ms(others_time)]).contains_key("slow_disk")
+        };
+        assert!(!is_slow(900, 200));
+        assert!(is_slow(900, 5));
+        assert!(is_slow(900, 200));
+        assert!(!is_slow(900, 500), "the others are about as slow");
+        assert!(is_slow(900, 5));
+        assert!(!is_slow(200, 5), "the disk has recovered");
     }
 
     #[test]
