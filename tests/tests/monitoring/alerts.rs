@@ -238,7 +238,9 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     let mut prometheus = Prometheus::start(&cluster.folder()?, &configuration)?;
     put(&cluster, "a", 9_500).await?;
     prometheus.until("sum(up) == 3", true).await?;
-    prometheus.until("ALERTS", false).await?;
+    // This test's clients call without TLS, so the hosts accept that beside their certificate.
+    prometheus.until(r#"ALERTS{alertname="TelegraftPlaintextAccepted"}"#, true).await?;
+    prometheus.until(r#"ALERTS{alertname!="TelegraftPlaintextAccepted"}"#, false).await?;
     check_dashboard(&prometheus).await?;
     fs::write(folder.path().join("metrics"), get(&cluster, 1, "/metrics").await?.body)?;
     promtool(&["check", "metrics"], fs::File::open(folder.path().join("metrics"))?.into()).await?;
