@@ -85,7 +85,13 @@ fn kind_and_advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
             FaultKind::Exhausted,
             "This process has reached its limit of open files: raise that (`ulimit -n`, LimitNOFILE)",
         ),
-        Some(ErrorCode::CannotOpen | ErrorCode::PermissionDenied | ErrorCode::ReadOnly) => {
+        // SQLite does not say which file it means, and it may be a temporary one.
+        Some(ErrorCode::CannotOpen) => (
+            FaultKind::Other,
+            "Check that the folder exists, that this user may write to it, and that its disk has free inodes (`df -i`). \
+             If SQLITE_TMPDIR is set, check that folder too",
+        ),
+        Some(ErrorCode::PermissionDenied | ErrorCode::ReadOnly) => {
             (FaultKind::Other, "Check that the folder exists and that this user may write to it")
         }
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => {
@@ -123,6 +129,7 @@ mod tests {
             (ffi::SQLITE_IOERR_NOMEM, FaultKind::Exhausted, "out of memory"),
             (ffi::SQLITE_IOERR, FaultKind::Other, "the disk or its file system failed"),
             (ffi::SQLITE_CANTOPEN, FaultKind::Other, "this user may write to it"),
+            (ffi::SQLITE_CANTOPEN, FaultKind::Other, "if sqlite_tmpdir is set"),
             (ffi::SQLITE_CORRUPT, FaultKind::Damaged, "it comes from a snapshot and the log"),
         ] {
             let fault = fault("cannot read", SqlError::SqliteFailure(ffi::Error::new(code), None));

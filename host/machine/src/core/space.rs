@@ -59,7 +59,10 @@ impl Core {
         let need = if demand.is_complete { "They need" } else { "The machine tries again with" };
         // Without this figure, an operator would make room in many small steps.
         let rewrite_bytes = options.reserve_bytes + 2 * self.committed().meta.data_bytes + SLACK_BYTES;
-        let outlook = if !demand.is_complete && rewrite_bytes > needed_bytes {
+        let outlook = if free_bytes >= needed_bytes {
+            " That should be enough, so check for a quota, and check the disk of SQLITE_TMPDIR if that is set."
+                .to_owned()
+        } else if !demand.is_complete && rewrite_bytes > needed_bytes {
             format!(
                 " If they rewrite all of the machine's data, they need about {} MiB.",
                 rewrite_bytes.div_ceil(1 << 20)

@@ -75,6 +75,7 @@ fn apply_without_room(rig: &mut Rig, body: &Body) -> u64 {
     let why = rig.machine.halted().unwrap();
     assert!(why.contains(&format!("{} MiB of free disk space", needed.div_ceil(MIB))), "{why}");
     assert!(needed > free_before, "it would try again at once: {why}");
+    assert!(!why.contains("quota"), "{why}");
     needed
 }
 
@@ -134,6 +135,18 @@ fn a_machine_that_does_not_know_its_need_names_that_of_rewriting_all_data() {
     let mut rig = rig.reopen_with(options());
     leave_free(&rig, mebibytes * MIB);
     rig.one(call("exec", COPY_ALL)).unwrap();
+}
+
+#[test]
+fn a_machine_whose_folder_seems_to_have_room_says_where_else_to_look() {
+    // As under a quota, the folder's disk has space that the files cannot get.
+    let free_bytes = |path: &Path| Ok(if path.is_dir() { 1 << 40 } else { RESERVE_BYTES });
+    let mut rig = filled(&[]).reopen_with(MachineOptions { free_bytes, ..options() });
+    let index = rig.next();
+    let fault = rig.machine.apply(&[entry(index, command(index, call("exec", COPY_ALL)))]).unwrap_err();
+    assert_eq!(fault.kind, FaultKind::NoSpace);
+    let why = rig.machine.halted().unwrap();
+    assert!(why.contains("check for a quota") && why.contains("SQLITE_TMPDIR"), "{why}");
 }
 
 #[test]
