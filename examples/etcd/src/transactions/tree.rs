@@ -1,7 +1,5 @@
 //! Decodes and validates nested transactions, as a flat list.
 
-use std::collections::VecDeque;
-
 use telegraft_guest::{Failure, prost::Message as _};
 
 use crate::{
@@ -34,38 +32,53 @@ impl Transaction {
     }
 }
 
-/// The transactions that have a position in the list, but whose operations have not been decoded.
-struct Backlog {
-    requests: VecDeque<NestedRequest>,
-    next_position: usize,
+/// Decodes the operations in the order in which they are written, so that the first wrong one gives the error.
+#[derive(Default)]
+struct Decoder {
+    transactions: Vec<Transaction>,
+    /// The next operation is the last one.
+    pending: Vec<PendingOperation>,
 }
 
-struct NestedRequest {
-    request: TxnRequest,
+/// An operation that is not in its transaction's branch yet.
+struct PendingOperation {
+    request: RequestOp,
+    /// The position of its transaction in the list.
+    owner: usize,
+    is_for_success: bool,
+    /// What is left of [`OPERATIONS_MAX`], in case the operation is a transaction.
     operations_max: usize,
 }
 
 /// Lists a transaction, and after it all those inside it.
 pub(super) fn decode(request: TxnRequest) -> Result<Vec<Transaction>, Failure> {
-    let outermost = NestedRequest { request, operations_max: OPERATIONS_MAX };
-    let mut backlog = Backlog { requests: VecDeque::from([outermost]), next_position: 1 };
-    let mut transactions = Vec::new();
-    while let Some(NestedRequest { request, operations_max }) = backlog.requests.pop_front() {
+    let mut decoder = Decoder::default();
+    decoder.add_transaction(request, OPERATIONS_MAX)?;
+    while let Some(pending) = decoder.pending.pop() {
+        let operation = decoder.decode_operation(pending.request, pending.operations_max)?;
+        let owner = &mut decoder.transactions[pending.owner];
+        let branch = if pending.is_for_success { &mut owner.success } else { &mut owner.failure };
+        branch.push(operation);
+    }
+    Ok(decoder.transactions)
+}
+
+impl Decoder {
+    /// Lists a transaction with empty branches, and makes its operations the next ones. Returns its position.
+    fn add_transaction(&mut self, request: TxnRequest, operations_max: usize) -> Result<usize, Failure> {
         let longest_list = request.compare.len().max(request.success.len()).max(request.failure.len());
-        let operations_left = operations_max.checked_sub(longest_list).ok_or_else(errors::too_many_operations)?;
+        let operations_max = operations_max.checked_sub(longest_list).ok_or_else(errors::too_many_operations)?;
         for comparison in &request.compare {
             errors::require_key(&comparison.key)?;
         }
-        let success = backlog.decode_branch(request.success, operations_left)?;
-        let failure = backlog.decode_branch(request.failure, operations_left)?;
-        transactions.push(Transaction { comparisons: request.compare, success, failure });
-    }
-    Ok(transactions)
-}
-
-impl Backlog {
-    fn decode_branch(&mut self, branch: Vec<RequestOp>, operations_max: usize) -> Result<Vec<Operation>, Failure> {
-        branch.into_iter().map(|operation| self.decode_operation(operation, operations_max)).collect()
+        let owner = self.transactions.len();
+        self.transactions.push(Transaction { comparisons: request.compare, success: Vec::new(), failure: Vec::new() });
+        for (branch, is_for_success) in [(request.failure, false), (request.success, true)] {
+            for request in branch.into_iter().rev() {
+                self.pending.push(PendingOperation { request, owner, is_for_success, operations_max });
+            }
+        }
+        Ok(owner)
     }
 
     fn decode_operation(&mut self, operation: RequestOp, operations_max: usize) -> Result<Operation, Failure> {
@@ -78,10 +91,7 @@ impl Backlog {
             Some(Request::RequestTxn(encoded)) => {
                 let request = TxnRequest::decode(encoded.as_slice())
                     .map_err(|error| Failure::invalid_argument(format!("a nested transaction is invalid: {error}")))?;
-                self.requests.push_back(NestedRequest { request, operations_max });
-                let position = self.next_position;
-                self.next_position += 1;
-                Ok(Operation::Nested(position))
+                self.add_transaction(request, operations_max).map(Operation::Nested)
             }
             // This is etcd's answer to an empty operation.
             None => Err(errors::key_not_found()),

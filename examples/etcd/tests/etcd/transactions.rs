@@ -95,6 +95,20 @@ fn a_transaction_that_could_change_a_key_twice_is_refused() {
 }
 
 #[test]
+fn the_first_wrong_operation_gives_the_error_also_if_it_is_nested() {
+    let needless_value = put_op(PutRequest { ignore_value: true, ..put("a", "1") });
+    let nested = nested_op(&unconditional([needless_value]));
+    let no_key = put_op(put("", "1"));
+    let refusal = |success: &[&RequestOp], failure: &[&RequestOp]| {
+        let [success, failure] = [success, failure].map(|branch| branch.iter().copied().cloned().collect());
+        Etcd::new().txn(&TxnRequest { success, failure, ..TxnRequest::default() }).unwrap_err().message
+    };
+    assert_eq!(refusal(&[&nested, &no_key], &[]), "etcdserver: value is provided");
+    assert_eq!(refusal(&[&nested], &[&no_key]), "etcdserver: value is provided");
+    assert_eq!(refusal(&[&no_key, &nested], &[]), "etcdserver: key is not provided");
+}
+
+#[test]
 fn transactions_can_be_nested_as_deeply_as_in_etcd() {
     let nest = |depth: usize| {
         (1..depth).fold(unconditional([put_op(put("a", "deep"))]), |inner, _| unconditional([nested_op(&inner)]))
