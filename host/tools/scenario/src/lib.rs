@@ -144,7 +144,7 @@
 //! # In Rust
 //!
 //! ```
-//! use telegraft_scenario::{Module, NotPassed, Scenario};
+//! use telegraft_scenario::{Module, Scenario};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let module = Module::new(telegraft_modules::KV)?;
@@ -224,3 +224,10 @@ pub use service::{Module, keep_compiled_in};
 pub use step_failure::StepFailure;
 pub use tally::Tally;
 pub use telegraft_ports::{Code, Rejection};
+// Users' tests may have these names from the release 0.5.0.
+#[doc(hidden)]
+pub use {
+    play::SeedResult as Played,
+    seeds::{FailedSeed as Failed, RunError as NotPassed, SeedRun as Seeds},
+    step_failure::StepFailure as Wrong,
+};

@@ -44,7 +44,7 @@ pub struct SeedResult {
     /// The seed's number.
     pub seed: u64,
     /// The failure, if there was one.
-    pub failure: Option<StepFailure>,
+    pub wrong: Option<StepFailure>,
     /// Counters of the events.
     pub tally: Tally,
     /// A digest of all events. Two runs with the same events have the same digest.
@@ -118,7 +118,7 @@ impl Scenario {
             wrong = Some(StepFailure::from_failure(no_line, "the simulated cluster", &broken));
         }
         let Some(mut cluster) = cluster else {
-            return SeedResult { seed, failure: wrong, tally: Tally::default(), digest: Digest(0), story: Vec::new() };
+            return SeedResult { seed, wrong, tally: Tally::default(), digest: Digest(0), story: Vec::new() };
         };
         if let Some(wrong) = &wrong {
             cluster.add_to_story(|| format!("WRONG in {}: {}", wrong.step, wrong.what));
@@ -126,7 +126,7 @@ impl Scenario {
         let tally = cluster.tally();
         let digest = cluster.digest();
         let story = cluster.story().to_vec();
-        SeedResult { seed, failure: wrong, tally, digest, story }
+        SeedResult { seed, wrong, tally, digest, story }
     }
 
     fn play_steps(&self, seed: u64, cluster: &mut Cluster) -> Result<(), StepFailure> {

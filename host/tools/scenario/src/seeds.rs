@@ -47,9 +47,9 @@ pub struct FailedSeed {
     /// The name of the scenario's file.
     pub scenario: String,
     /// The failure.
-    pub failure: StepFailure,
+    pub wrong: StepFailure,
     /// The result of the seed, with its story.
-    pub result: SeedResult,
+    pub played: SeedResult,
     /// The report of the seeds that were played before.
     pub before: Report,
 }
@@ -58,7 +58,7 @@ impl std::error::Error for FailedSeed {}
 
 impl fmt::Display for FailedSeed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let StepFailure { line, step, what, expected, actual, .. } = &self.failure;
+        let StepFailure { line, step, what, expected, actual, .. } = &self.wrong;
         write!(f, "{}", self.scenario)?;
         if let Some(line) = line {
             write!(f, ":{line}")?;
@@ -70,7 +70,7 @@ impl fmt::Display for FailedSeed {
         if let Some(actual) = actual {
             write!(f, "\n  actual:   {}", shortened(actual))?;
         }
-        write!(f, "\n  seed:     {} (event digest {})", self.result.seed, self.result.digest)
+        write!(f, "\n  seed:     {} (event digest {})", self.played.seed, self.played.digest)
     }
 }
 
@@ -152,7 +152,7 @@ impl Scenario {
                 let played = self.play(seed, with_story);
                 (run.progress)(&played);
                 let mut collected = collected.lock();
-                if played.failure.is_none() {
+                if played.wrong.is_none() {
                     collected.passed += 1;
                     collected.tally.add(&played.tally);
                 } else if seed < failed_at.fetch_min(seed, Relaxed) {
@@ -175,7 +175,7 @@ impl Scenario {
         let with_story = true;
         let replayed = self.play(played.seed, with_story);
         let is_reproduced = replayed.digest == played.digest;
-        let wrong = match (replayed.failure.clone(), played.failure) {
+        let wrong = match (replayed.wrong.clone(), played.wrong) {
             (Some(wrong), _) if is_reproduced => wrong,
             (_, Some(mut wrong)) => {
                 wrong.what += "\n  in addition, replaying the seed gave different events: please report this with the module and the scenario";
@@ -190,8 +190,8 @@ impl Scenario {
         }
         Err(RunError::Failed(Box::new(FailedSeed {
             scenario: self.name.clone(),
-            failure: wrong,
-            result: replayed,
+            wrong,
+            played: replayed,
             before: report,
         })))
     }

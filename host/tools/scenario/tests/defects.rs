@@ -22,7 +22,7 @@ fn a_retry_applied_twice_and_a_nondeterministic_limit_are_found() {
         (Defect::NondeterministicGuest, "the replicas are not equal"),
     ] {
         // Run on this thread, because the defect is active only here.
-        let found = |seeds: std::ops::Range<u64>| seeds.into_iter().find_map(|seed| scenario.play(seed, false).failure);
+        let found = |seeds: std::ops::Range<u64>| seeds.into_iter().find_map(|seed| scenario.play(seed, false).wrong);
         assert!(found(0..10).is_none(), "without {defect:?}");
         choose(Some(defect));
         let wrong = found(0..30);

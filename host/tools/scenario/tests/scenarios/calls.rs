@@ -150,7 +150,7 @@ fn calls_that_cannot_settle_are_listed() {
     let calls = r#"{ call = "Switch", request = { failHandlers = true } },
         { call = "Transfer", request = { to = "main" } },
         { call = "Request", request = { url = "https://pay.test/" } },"#;
-    let stuck = fails(&steps("", &format!("{calls}\n{{ event = \"settle\" }}")), 1).failure;
+    let stuck = fails(&steps("", &format!("{calls}\n{{ event = \"settle\" }}")), 1).wrong;
     assert_eq!(stuck.line, Some(7));
     assert!(
         stuck.what.contains("call 1 of main, teller.v1.Teller/Credit of main: its handler fails"),
@@ -158,8 +158,7 @@ fn calls_that_cannot_settle_are_listed() {
         stuck.what
     );
     assert!(stuck.what.contains("call 2 of main, POST https://pay.test/: nothing answers it"), "{}", stuck.what);
-    let missed =
-        fails(&steps("", &format!("{calls}\n{{ answer = \"https://pai.test/\", response = {{}} }}")), 1).failure;
+    let missed = fails(&steps("", &format!("{calls}\n{{ answer = \"https://pai.test/\", response = {{}} }}")), 1).wrong;
     assert!(missed.what.contains("no such call") && missed.what.contains("https://pay.test/"), "{}", missed.what);
 }
 
@@ -170,7 +169,7 @@ fn a_refund_of_a_transfer_that_may_have_arrived_is_found() {
         { read = "GetTotals", expect = { balance = -5 } }"#;
     passes(&steps("", transfer), 1);
     let failed = fails(&steps("settings = { \"bug.refund\" = true }", transfer), 1);
-    assert_eq!(failed.failure.what, "reply.balance is \"0\", expected -5");
+    assert_eq!(failed.wrong.what, "reply.balance is \"0\", expected -5");
 }
 
 #[test]
@@ -188,8 +187,8 @@ fn a_second_charge_after_a_lost_response_is_found_by_a_seed() {
     let bug = "settings = { \"bug.repeat_url\" = \"https://pay.test/\" }";
     passes(&charge(&format!("{bug}\ncalls = {{ lose = 0 }}"), 1), 5);
     let failed = fails(&charge(bug, 1), 200);
-    assert_eq!(failed.failure.what, "requests has 2 elements, expected 1");
-    assert!(failed.result.story.iter().any(|line| line.contains("its answer is lost")), "{:#?}", failed.result.story);
+    assert_eq!(failed.wrong.what, "requests has 2 elements, expected 1");
+    assert!(failed.played.story.iter().any(|line| line.contains("its answer is lost")), "{:#?}", failed.played.story);
     // The host's own attempts have one key, and at most two of them are lost.
     passes(&charge(&format!("{bug}\ncalls = {{ lose = 1, repeat = 1 }}"), 3), 10);
 }

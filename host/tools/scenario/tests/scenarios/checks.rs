@@ -24,7 +24,7 @@ fn a_failing_alarm_is_a_warning_and_with_strict_checks_an_error() {
     assert!(warnings.len() == 1 && warnings[0].starts_with("the alarm \"lease\" has failed: "), "{warnings:?}");
 
     let failed = fails(&beacon(&format!("checks = \"strict\"\n{FAILING_ALARM}")), 1);
-    assert!(failed.failure.what.starts_with(&warnings[0]) && warnings[0].contains("no row"), "{failed}");
+    assert!(failed.wrong.what.starts_with(&warnings[0]) && warnings[0].contains("no row"), "{failed}");
 }
 
 #[test]
@@ -45,7 +45,7 @@ fn may_fail_hides_no_crash_but_expect_error_can_ask_for_one() {
         };
         let tolerant = r#"may_fail = ["ABORTED", "FAILED_PRECONDITION"]"#;
         let failed = fails(&step("trap = true", tolerant), 1);
-        assert!(failed.failure.what.starts_with(&format!("the call beacon.v1.Beacon/{method} has failed")), "{failed}");
+        assert!(failed.wrong.what.starts_with(&format!("the call beacon.v1.Beacon/{method} has failed")), "{failed}");
         passes(&step("fail = \"sold out\"", tolerant), 1);
         passes(&step("trap = true", r#"expect_error = { code = "ABORTED" }"#), 1);
     }
@@ -79,8 +79,8 @@ fn an_invariant_names_the_step_and_the_rows_that_violate_it() {
     passes(&scenario_of(POLL, VOTES).unwrap(), 3);
     let failed = fails(&scenario_of(POLL, &VOTES.replace("\"ada\"", "\"eve\"")).unwrap(), 1);
     assert!(failed.to_string().starts_with("test.toml:2: invariant: entry "), "{failed}");
-    assert!(failed.failure.what.ends_with("violates it, in the step of line 10"), "{failed}");
-    assert!(failed.failure.actual.as_ref().unwrap().contains(r#""voter":"eve""#), "{failed}");
+    assert!(failed.wrong.what.ends_with("violates it, in the step of line 10"), "{failed}");
+    assert!(failed.wrong.actual.as_ref().unwrap().contains(r#""voter":"eve""#), "{failed}");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn an_invariant_that_is_no_valid_query_is_a_mistake_at_its_line() {
 fn an_invariant_is_checked_even_if_no_step_writes() {
     let text = "[[invariant]]\nsql = 'SELECT count(*) FROM votes'\n[[step]]\nread = 'ListPolls'";
     let failed = fails(&scenario_of(POLL, text).unwrap(), 1);
-    assert!(failed.failure.what.ends_with("violates it, before the first step"), "{failed}");
+    assert!(failed.wrong.what.ends_with("violates it, before the first step"), "{failed}");
 }
 
 #[test]
@@ -144,7 +144,7 @@ expect = { firings = [{ name = "lease", index = { ">" = "$late" } }] }
 fn a_held_alarm_fires_after_the_calls_that_have_come_since_its_time() {
     passes(&beacon(LATE_ALARM), 10);
     let failed = fails(&beacon(&LATE_ALARM.replace("hold-alarms", "heal")), 1);
-    assert!(failed.failure.what.contains("firings has 1 elements"), "{failed}");
+    assert!(failed.wrong.what.contains("firings has 1 elements"), "{failed}");
 }
 
 #[test]

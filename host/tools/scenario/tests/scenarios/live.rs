@@ -65,7 +65,7 @@ fn a_message_too_many_or_too_few_fails_the_step() {
         [("", "has 1 elements, expected 0"), ("{ text = \"now\" }, {}", "has 1 elements, expected 2")]
     {
         let text = REMINDERS.replace("[{ text = \"now\" }]", &format!("[{expected}]"));
-        let wrong = fails(&scenario_of(BEACON, &text).unwrap(), 1).result.failure.unwrap();
+        let wrong = fails(&scenario_of(BEACON, &text).unwrap(), 1).played.wrong.unwrap();
         assert!(wrong.step == "receive user-1" && wrong.what.contains(what), "{wrong:?}");
     }
 }
@@ -116,7 +116,7 @@ fn a_live_read_that_uses_the_index_is_found() {
     let text = "[[step]]\ncall = \"Put\"\n[[step]]\nread = \"Get\"\nlive = true";
     passes(&scenario_of(&LATER.build(), text).unwrap(), 1);
     let uses_index = fixture::Fixture { number: "(global.get $index)", ..LATER }.build();
-    let wrong = fails(&scenario_of(&uses_index, text).unwrap(), 1).result.failure.unwrap();
+    let wrong = fails(&scenario_of(&uses_index, text).unwrap(), 1).played.wrong.unwrap();
     assert!(wrong.what.contains("the live read kv.v1.Kv/Get has another result"), "{wrong:?}");
 }
 

@@ -7,6 +7,7 @@ mod fixture;
 mod live;
 mod mistakes;
 mod open_calls;
+mod released;
 
 use bytes::Bytes;
 use fixture::{LATER, REMEMBERS, STUCK};
@@ -39,7 +40,7 @@ fn passes(scenario: &Scenario, seeds: u64) -> Report {
     match scenario.run(0..seeds) {
         Ok(report) => report,
         Err(RunError::Mistake(mistake)) => panic!("{}", chain(&mistake)),
-        Err(RunError::Failed(failed)) => panic!("{failed}\n{}", failed.result.story.join("\n")),
+        Err(RunError::Failed(failed)) => panic!("{failed}\n{}", failed.played.story.join("\n")),
     }
 }
 
@@ -100,15 +101,15 @@ fn the_polls_scenario_passes() {
 #[test]
 fn a_wrong_expectation_fails_at_its_line_with_both_sides() {
     let failed = fails(&kv(&PUTS.replace("version = 21", "version = 20")), 5);
-    assert_eq!((failed.failure.line, failed.result.seed), (Some(9), 0));
-    assert_eq!(failed.failure.expected.as_deref(), Some(r#"{"version":20}"#));
-    assert_eq!(failed.failure.actual.as_deref(), Some(r#"{"version":"21"}"#));
+    assert_eq!((failed.wrong.line, failed.played.seed), (Some(9), 0));
+    assert_eq!(failed.wrong.expected.as_deref(), Some(r#"{"version":20}"#));
+    assert_eq!(failed.wrong.actual.as_deref(), Some(r#"{"version":"21"}"#));
     let message = failed.to_string();
     assert!(message.starts_with("test.toml:9: call kv.v1.Kv/Put: reply.version is \"21\", expected 20"), "{message}");
     assert!(
-        failed.result.story.iter().any(|line| line.contains("EVENT kill-leader: host")),
+        failed.played.story.iter().any(|line| line.contains("EVENT kill-leader: host")),
         "{:?}",
-        failed.result.story
+        failed.played.story
     );
 }
 
@@ -117,8 +118,8 @@ fn the_lowest_seed_that_fails_is_reported() {
     let text = "[[step]]\ncall = \"Put\"\nrequest = { key = \"{{seed}}\", value = \"\" }\n\
                 [[step]]\ncall = \"Get\"\nrequest = { key = \"3\" }\nexpect_error = { code = \"NOT_FOUND\" }";
     let failed = fails(&kv(text), 20);
-    assert_eq!((failed.result.seed, failed.before.passed >= 3), (3, true));
-    assert_eq!(failed.failure.line, Some(4));
+    assert_eq!((failed.played.seed, failed.before.passed >= 3), (3, true));
+    assert_eq!(failed.wrong.line, Some(4));
 }
 
 #[test]
@@ -128,7 +129,7 @@ fn a_replayed_seed_gives_exactly_the_same_events() {
     let mut stories = Vec::new();
     for seed in [3, 4, 3] {
         let played = scenario.play(seed, true);
-        assert!(played.failure.is_none(), "{:?}", played.failure);
+        assert!(played.wrong.is_none(), "{:?}", played.wrong);
         digests.push(played.digest);
         stories.push(played.story);
     }
@@ -149,7 +150,7 @@ fn state_in_memory_is_found() {
     let module = REMEMBERS.build();
     let failed = fails(&scenario_of(&module, &text(true)).unwrap(), 3);
     // The difference is found by comparing the replicas' replies or by the audit of reuse, whichever comes first.
-    assert!(failed.failure.what.contains("in memory between"), "{failed}");
+    assert!(failed.wrong.what.contains("in memory between"), "{failed}");
     // With a fresh instance for each entry there is nothing to find.
     passes(&scenario_of(&module, &text(false)).unwrap(), 3);
 }
@@ -212,7 +213,7 @@ expect = { version = 2 }
         &kv(&text.replace("expect_error = { code = \"FAILED_PRECONDITION\", message = \"cannot be taken over\" }", "")),
         3,
     );
-    assert_eq!(failed.failure.line, Some(7), "{failed}");
+    assert_eq!(failed.wrong.line, Some(7), "{failed}");
 }
 
 #[test]
@@ -220,8 +221,8 @@ fn without_a_majority_the_failure_says_that_no_host_answered() {
     let text = "[[step]]\nevent = \"kill\"\nhost = 1\nlasting = \"10m\"\n[[step]]\nevent = \"kill\"\nhost = 2\nlasting = \"10m\"\n\
                 [[step]]\ncall = \"Put\"\nrequest = { key = \"a\" }";
     let failed = fails(&kv(text), 1);
-    assert_eq!(failed.failure.line, Some(9));
-    assert!(failed.failure.what.contains("no host answered") && failed.failure.what.contains("majority"), "{failed}");
+    assert_eq!(failed.wrong.line, Some(9));
+    assert!(failed.wrong.what.contains("no host answered") && failed.wrong.what.contains("majority"), "{failed}");
 }
 
 #[test]

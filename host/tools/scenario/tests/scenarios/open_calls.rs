@@ -16,7 +16,7 @@ fn lock_step(owner: &str, keys: &str) -> String {
 
 /// What is wrong in the first seed of a scenario that must fail.
 fn failure_of(text: &str) -> String {
-    fails(&scenario_of(QUEUE, text).unwrap(), 1).failure.what
+    fails(&scenario_of(QUEUE, text).unwrap(), 1).wrong.what
 }
 
 /// The rest of Ada's lease on the lock "door", which she must have.

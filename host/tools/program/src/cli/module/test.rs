@@ -102,7 +102,7 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
         played.story.iter().for_each(|line| output.line(line));
         output.line("");
     }
-    let Some(wrong) = played.failure.clone() else {
+    let Some(wrong) = played.wrong.clone() else {
         if output.json {
             return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string(), "warnings": played.tally.warnings }));
         }
@@ -115,12 +115,7 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
         return Err(mistake_failure(&Mistake::new(scenario.name(), wrong.line, message)));
     }
     let before = Report { passed: 0, tally: Tally::default(), wall: Duration::ZERO };
-    report_failed(
-        args,
-        &FailedSeed { scenario: scenario.name().to_owned(), failure: wrong, result: played, before },
-        false,
-        output,
-    )
+    report_failed(args, &FailedSeed { scenario: scenario.name().to_owned(), wrong, played, before }, false, output)
 }
 
 /// Runs many seeds, until one fails or a signal arrives.
@@ -141,7 +136,7 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
     let mut running = tokio::task::spawn_blocking(move || {
         let progress = |played: &SeedResult| {
             thread_bar.inc(1);
-            if played.failure.is_some() {
+            if played.wrong.is_some() {
                 thread_bar.set_message("a seed failed");
             }
         };
@@ -245,20 +240,20 @@ fn report_passed(args: &TestArgs, report: &Report, output: Output) -> Result<(),
 
 /// Reports a failed seed. With `story`, also prints the end of its trace.
 fn report_failed(args: &TestArgs, failed: &FailedSeed, story: bool, output: Output) -> Result<(), Failure> {
-    let replay = replay_command(args, failed.result.seed);
-    let StepFailure { line, step, what, expected, actual, .. } = &failed.failure;
+    let replay = replay_command(args, failed.played.seed);
+    let StepFailure { line, step, what, expected, actual, .. } = &failed.wrong;
     if output.json {
         output.json(&json!({
-            "passed": false, "seeds": failed.before.passed, "seed": failed.result.seed, "file": failed.scenario, "line": line,
+            "passed": false, "seeds": failed.before.passed, "seed": failed.played.seed, "file": failed.scenario, "line": line,
             "step": step, "message": what, "expected": expected, "actual": actual, "replay": replay,
-            "events_digest": failed.result.digest.to_string(), "tally": tally_json(&failed.result.tally), "story": failed.result.story,
+            "events_digest": failed.played.digest.to_string(), "tally": tally_json(&failed.played.tally), "story": failed.played.story,
         }))?;
         return Err(Failure::silent(FailureKind::Refused));
     }
     output.line(&format!("FAILED {failed}"));
     output.line(&format!("  replay:   {replay}"));
     if story {
-        let lines = &failed.result.story;
+        let lines = &failed.played.story;
         let from = lines.len().saturating_sub(TRACE_LINES_SHOWN);
         output.line(&format!("the last {} of {} trace lines:", lines.len() - from, lines.len()));
         lines.iter().skip(from).for_each(|line| output.line(&format!("  {line}")));
