@@ -12,8 +12,8 @@ use guest_teller::{
     proto::{Teller as _, *},
 };
 use telegraft_guest::{
-    CallError, Callee, Caller, Code, Failure, FailureCode, Handler, HttpResponse, TestMachine, TestNetwork,
-    prost::Message as _,
+    CallError, Callee, Caller, Code, Failure, FailureCode, Handler, HttpResponse, PendingCall, TestMachine,
+    TestNetwork, prost::Message as _,
 };
 
 type Machine = TestMachine<Teller>;
@@ -41,6 +41,20 @@ fn network(mut network: TestNetwork) -> TestNetwork {
         network.add(name, Machine::with_settings(&[("opening", "100")]));
     }
     network
+}
+
+/// Users' tests may list all fields, as here, so the library cannot add one.
+#[test]
+fn a_pending_call_has_the_fields_of_0_5_0() -> Result<(), Failure> {
+    let mut machine = Machine::new();
+    machine.command(|cx| Teller::transfer(cx, transfer("b", 5)))?;
+    let PendingCall { id, callee, handler, value, time_us, failed } = machine.calls().remove(0);
+    assert_eq!(id, 1);
+    assert!(matches!(callee, Callee::Machine { .. }));
+    assert!(handler.is_some() && !value.is_empty());
+    assert_eq!(time_us, machine.context().time_us);
+    assert!(failed.is_none());
+    Ok(())
 }
 
 #[test]

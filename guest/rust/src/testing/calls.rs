@@ -25,8 +25,6 @@ pub struct PendingCall {
     pub time_us: u64,
     /// Set if the call has a result, on which its handler has failed.
     pub failed: Option<FailedHandler>,
-    /// How many bytes of the response the handler has had in parts.
-    pub(super) offset: u64,
 }
 
 /// The attempts of a handler, which have all failed.
@@ -45,6 +43,9 @@ pub struct FailedHandler {
 #[derive(Default)]
 pub(super) struct PendingCalls {
     pub pending: BTreeMap<u64, PendingCall>,
+    /// By a call's number: how many bytes of the response its handler has had in parts. This is not a field of
+    /// [`PendingCall`], because users' tests may list all of those.
+    pub offsets: BTreeMap<u64, u64>,
     last_id: u64,
     /// The time and the number of each result that is applied again.
     due: Vec<(u64, u64)>,
@@ -56,7 +57,7 @@ impl PendingCalls {
         for OutgoingCall { callee, handler, value } in made {
             self.last_id += 1;
             let id = self.last_id;
-            self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None, offset: 0 });
+            self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None });
         }
     }
 
@@ -87,12 +88,11 @@ impl PendingCalls {
         call.failed = Some(FailedHandler { failures, failure, due_us, outcome });
         self.pending.insert(call.id, call);
     }
-}
 
-impl PendingCall {
-    /// The command for the handler; `None` if the call has none.
-    pub(super) fn result(&self, outcome: &Outcome) -> Option<CallResult> {
-        let handler = self.handler.clone()?;
-        Some(CallResult { handler, value: self.value.clone(), outcome: Some(outcome.clone()), offset: self.offset })
+    /// The command for a call's handler; `None` if the call has none.
+    pub(super) fn command_for_handler(&self, call: &PendingCall, outcome: &Outcome) -> Option<CallResult> {
+        let handler = call.handler.clone()?;
+        let offset = self.offsets.get(&call.id).copied().unwrap_or(0);
+        Some(CallResult { handler, value: call.value.clone(), outcome: Some(outcome.clone()), offset })
     }
 }

@@ -471,25 +471,27 @@ impl<M: Module> TestMachine<M> {
             Callee::Machine { .. } => false,
         };
         let call = self.calls.unanswered(id).filter(wants_parts).cloned();
-        let mut call = call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for parts")))?;
+        let call = call.ok_or_else(|| Failure::not_found(format!("no call {id} waits for parts")))?;
+        let part_bytes = body.len() as u64;
+        let Some(mut part) = self.calls.command_for_handler(&call, &Outcome::Part(body)) else { return Ok(()) };
         if is_new_attempt {
-            call.offset = 0;
+            part.offset = 0;
         }
-        let next_offset = call.offset + body.len() as u64;
-        let Some(command) = call.result(&Outcome::Part(body)).map(|part| part.encode_to_vec()) else { return Ok(()) };
+        let command = part.encode_to_vec();
         if let Err(failure) = self.without_caller(|store, context| M::apply(store, context, ON_RESULT, &command)) {
             let message = "the handler has failed on a part of the response".to_owned();
             // If the handler fails on this too, the result stays, and `calls` shows that.
             let _ = self.fail(id, CallError { code: Code::Aborted, message, may_have_arrived: true });
             return Err(failure);
         }
-        self.calls.pending.insert(id, PendingCall { offset: next_offset, ..call });
+        self.calls.offsets.insert(id, part.offset + part_bytes);
         Ok(())
     }
 
     /// Runs the handler of a call that is no longer among the pending ones. Puts it back if the handler fails.
     fn run_result_handler(&mut self, call: PendingCall, outcome: Outcome) -> Result<(), Failure> {
-        let Some(command) = call.result(&outcome).map(|result| result.encode_to_vec()) else { return Ok(()) };
+        let Some(result) = self.calls.command_for_handler(&call, &outcome) else { return Ok(()) };
+        let command = result.encode_to_vec();
         let handled = self.without_caller(|store, context| M::apply(store, context, ON_RESULT, &command));
         handled
             .map(drop)
