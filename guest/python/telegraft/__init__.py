@@ -11,7 +11,7 @@ from typing import Any, overload
 
 # `entry` replaces the clocks, before a module's sources can keep one as a default value.
 from . import backfills, calls, codec, entry, stacks, streams  # noqa: F401
-from .backfills import Backfill, Migration
+from .backfills import Backfill, Migration, as_migration
 from .calls import DROP_MACHINE, Callback, CallError, CallResult, Handler, HttpPart, HttpResult, Reply, Value, Write
 from .first import limited
 from .http import HttpResponse, Retry, Secret, checked, host_request, secret
@@ -325,7 +325,7 @@ class Module:
         #: Whether the project has `checks = "strict"`. The build of an earlier release does not say.
         self.is_strict = getattr(description, "IS_STRICT", False)
         self.schema = len(migrations)
-        self._migrations = [Migration(*step) if isinstance(step, tuple) else Migration(step) for step in migrations]
+        self._migrations = [as_migration(step) for step in migrations]
         backfills.check_backfills(self._migrations)
         check_names(self._migrations)
         #: Whether the module can migrate its data back. Read during the build: hosts ask only such a module.

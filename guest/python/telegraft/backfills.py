@@ -59,17 +59,43 @@ class Backfill:
         return all(name != self.name for name, _, _ in _unfinished(store))
 
 
-class Migration(NamedTuple):
+class _MigrationTuple(NamedTuple):
+    """Programs may unpack a migration into these three, so its name is not an element."""
+
+    up: Callable[[Any], object]
+    down: Callable[[Any], object] | None
+    backfills: Sequence[Backfill]
+
+
+class Migration(_MigrationTuple):
     """An element of a module's `migrations`, with the function that undoes it, and the backfills that it starts.
 
     Machines record its `name`, so that branches that each add a migration can be merged in any order. All later migrations need
     a name too.
     """
 
-    up: Callable[[Any], object]
-    down: Callable[[Any], object] | None = None
-    backfills: Sequence[Backfill] = ()
     name: str | None = None
+
+    def __new__(
+        cls,
+        up: Callable[[Any], object],
+        down: Callable[[Any], object] | None = None,
+        backfills: Sequence[Backfill] = (),
+        name: str | None = None,
+    ) -> "Migration":
+        migration = super().__new__(cls, up, down, backfills)
+        migration.name = name
+        return migration
+
+    def _replace(self, **changes: Any) -> "Migration":
+        return Migration(**{**self._asdict(), "name": self.name, **changes})
+
+
+def as_migration(step: Any) -> Migration:
+    """Converts an element of a module's `migrations`, which may also be a function or a pair of them."""
+    if isinstance(step, Migration):
+        return step
+    return Migration(*step) if isinstance(step, tuple) else Migration(step)
 
 
 def check_backfills(migrations: Sequence[Migration]) -> None:

@@ -106,6 +106,11 @@ class Names(unittest.TestCase):
 
 
 class NamedMigrations(unittest.TestCase):
+    def test_a_migration_has_the_three_elements_that_it_had_before_names(self) -> None:
+        migration = Migration(id, backfills=[ONES], name="first")
+        self.assertEqual(tuple(migration), (id, None, [ONES]))
+        self.assertEqual(migration._replace(down=id).name, "first")
+
     def test_a_merged_one_runs_once_with_its_backfill_and_is_undone_first(self) -> None:
         def adding(name: str) -> Migration:
             return Migration(
