@@ -76,7 +76,7 @@ class Migration(_MigrationTuple):
 
     name: str | None = None
 
-    def __new__(
+    def __new__(  # noqa: PYI034, because `Self` needs Python 3.11
         cls,
         up: Callable[[Any], object],
         down: Callable[[Any], object] | None = None,

@@ -49,8 +49,8 @@ export interface StatusDetail {
 }
 
 /** A failed call: everything the entry did is rolled back, and the client gets the code and the message. */
-export class Failure<Codes extends StatusCode = Code> extends Error {
-  code: Codes;
+export class Failure extends Error {
+  code: Code;
 
   constructor(code: Code, message: string) {
     super(message);
@@ -58,7 +58,7 @@ export class Failure<Codes extends StatusCode = Code> extends Error {
       throw new RangeError(`${code} is not a code that a module may fail with; use one of ${CODES.join(", ")}, or throw a Status`);
     }
     this.name = "Failure";
-    this.code = code as Codes;
+    this.code = code;
   }
 }
 

@@ -6,7 +6,7 @@ import { BinaryReader } from "@bufbuild/protobuf/wire";
 import type { Context } from "./context.js";
 import type { Declared } from "./declared/v.js";
 import { encode } from "./encode.js";
-import { Failure, NOT_YET, STATUS_CODES, STATUS_MARK, UsageError, type StatusCode, type StatusDetail } from "./failure.js";
+import { Failure, NOT_YET, STATUS_CODES, STATUS_MARK, UsageError, type Code, type StatusCode, type StatusDetail } from "./failure.js";
 import { running } from "./module.js";
 import type { Store } from "./store.js";
 import { byteLength } from "./utf8.js";
@@ -103,8 +103,11 @@ function imitatesHost({ typeUrl, value }: StatusDetail): boolean {
   return domain === "telegraft";
 }
 
+// A subclass cannot widen the type of `code`. With a type parameter, `instanceof Failure` would make `code` an `any`.
+const FailureWithAnyCode: new (code: Code, message: string) => Error & { code: StatusCode } = Failure;
+
 /** A `Failure` with any gRPC code, and perhaps with details. */
-export class Status extends Failure<StatusCode> {
+export class Status extends FailureWithAnyCode {
   readonly details: StatusDetail[] = [];
 
   constructor(code: StatusCode, message: string) {

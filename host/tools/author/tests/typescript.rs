@@ -15,11 +15,12 @@ use crate::rig::{CallOutcome, EPOCH_US, Rig, build, component, edit, is_read, js
 const PROBE: &str = include_str!("typescript/module.ts");
 
 /// The files of the project with [`PROBE`].
-const FILES: [(&str, &str); 9] = [
+const FILES: [(&str, &str); 10] = [
     ("statements.json", include_str!("statements.json")),
     ("module.ts", PROBE),
     ("calls.ts", include_str!("typescript/calls.ts")),
     ("forms.ts", include_str!("typescript/forms.ts")),
+    ("released.ts", include_str!("typescript/released.ts")),
     ("shortcuts.ts", include_str!("typescript/shortcuts.ts")),
     ("module.test.ts", include_str!("typescript/module.test.ts")),
     ("config.json", include_str!("typescript/config.json")),

@@ -9,6 +9,7 @@ import { z } from "zod";
 import { buy, handlers, hear, tell } from "./calls.js";
 import config from "./config.json";
 import { differences } from "./forms.js";
+import "./released.js";
 import { SHORTCUT_CHECKS } from "./shortcuts.js";
 import { Module, files, type Context, type Fields, type Store } from "./.telegraft/index.js";
 import { State, type Case, type Seat } from "./.telegraft/messages.js";
