@@ -1,4 +1,4 @@
-//! Gathers what this host knows for the [margin](super::margin), and reports the result. It asks no other host and
+//! Gathers what this host knows for the [margin], and reports the result. It asks no other host and
 //! wakes no group, so it works without a leader of the directory, and for machines that have no replica here.
 
 use std::sync::Arc;

@@ -132,7 +132,8 @@ pub trait Feature: Send + Sync {
     fn start(self: Arc<Self>, _machines: &Arc<Machines>) {}
 
     /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to
-    /// [`Replica::add_task`], and its group's `watch_leadership` tells them when it leads.
+    /// [`Replica::add_task`](telegraft_server_replica::Replica::add_task), and its group's `watch_leadership` tells
+    /// them when it leads.
     fn replica_starts(&self, _machine: &Arc<Machine>, _faults: &Faults) {}
 
     /// A machine's replica is about to be removed from this host, with its data. That waits for the result.

@@ -1,4 +1,4 @@
-//! The controller that takes a snapshot of each machine when one is [due](super::due). A snapshot has one of four
+//! The controller that takes a snapshot of each machine when one is [due]. A snapshot has one of four
 //! reasons:
 //!
 //! - An operator has removed modules that the log still needs.

@@ -5,7 +5,7 @@
 //! new entries of all of them in one [bundle](telegraft_object_store::bundles) for each *round*. Segments always come
 //! from the log, and a log is compacted only behind them. So bundles only shorten what a disaster loses.
 //!
-//! **Who writes.** A machine's [owner](crate::owners) does. The other replicas ask it for its *marks*, which say how
+//! **Who writes.** A machine's owner (`owners.rs`) does. The other replicas ask it for its *marks*, which say how
 //! far it has come. A replica whose entries are not saved in time writes them itself, whatever the reason is. Two
 //! writers do no harm, because committed entries are the same everywhere.
 //!
