@@ -413,6 +413,13 @@ mod tests {
     }
 
     #[test]
+    fn a_machine_that_describes_a_module_twice_is_refused_because_it_cannot_be_restored() {
+        let file = write(&[backup("a", &[PADDED, PADDED], &[PADDED])], 700, |_| {}).unwrap();
+        let why = verify_cluster_backup(&*file).unwrap_err().to_string();
+        assert!(why.contains("is twice in the description"), "{why}");
+    }
+
+    #[test]
     fn contents_that_list_other_modules_than_a_machine_describes_are_refused() {
         for file in [
             write(&backups(), 700, |machines| machines[0].modules = vec![]),
