@@ -493,8 +493,14 @@ fn read_described_entries(
     // Only plain entries: others could be expanded to any size.
     let mut entries = archive.entries()?.raw(true);
     let info = parse_info(entries.next())?;
-    let mut expected: BTreeMap<&str, &BackupFile> =
-        info.files.iter().filter(|file| is_expected(file)).map(|file| (&*file.name, file)).collect();
+    let mut expected: BTreeMap<&str, &BackupFile> = BTreeMap::new();
+    for file in &info.files {
+        // A restore takes each described file once, and would fail at the second time.
+        if expected.insert(&file.name, file).is_some() {
+            return Err(BadBackup::Damaged(format!("{:?} is twice in the description", file.name)));
+        }
+    }
+    expected.retain(|_, file| is_expected(file));
     if let Some((to, reserve_bytes)) = to {
         check_space(to, info.files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)), reserve_bytes)?;
         fs::create_dir_all(to.join(MODULES))?;
@@ -676,6 +682,13 @@ mod tests {
             archive.append(&header, *content).unwrap();
         }
         archive.into_inner().unwrap()
+    }
+
+    #[test]
+    fn a_backup_that_describes_a_file_twice_is_refused() {
+        let entries: [(&str, &[u8]); 2] = [("machine.db", b"data"), ("machine.db", b"data")];
+        let why = read_backup(&*archive(&entries, 2, FORMAT), None).unwrap_err().to_string();
+        assert!(why.contains("\"machine.db\" is twice in the description"), "{why}");
     }
 
     #[test]

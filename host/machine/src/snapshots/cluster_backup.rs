@@ -383,11 +383,6 @@ fn read_shared_machine(mut entry: impl Read) -> Result<BackupInfo, BadBackup> {
     let info = read_backup_without_modules(&mut entry)?;
     // The modules are put in before the last two blocks, so the end must be exactly there.
     check_end(entry)?;
-    // The complete backup would then have the module's entry twice, and a restore would refuse it.
-    let mut modules = BTreeSet::new();
-    if let Some(repeated) = info.modules().find(|digest| !modules.insert(*digest)) {
-        return Err(damaged(format!("the module {repeated} is twice in the description")));
-    }
     let is_misnamed = |file: &&BackupFile| module_of(&file.name).is_some_and(|it| it.to_string() != file.sha256);
     match info.files.iter().find(is_misnamed) {
         Some(file) => Err(damaged(format!("{} has another SHA-256 than in the description", file.name))),
