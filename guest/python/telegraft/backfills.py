@@ -63,8 +63,8 @@ class _MigrationTuple(NamedTuple):
     """Programs may unpack a migration into these three, so its name is not an element."""
 
     up: Callable[[Any], object]
-    down: Callable[[Any], object] | None
-    backfills: Sequence[Backfill]
+    down: Callable[[Any], object] | None = None
+    backfills: Sequence[Backfill] = ()
 
 
 class Migration(_MigrationTuple):
@@ -88,7 +88,13 @@ class Migration(_MigrationTuple):
         return migration
 
     def _replace(self, **changes: Any) -> "Migration":
-        return Migration(**{**self._asdict(), "name": self.name, **changes})
+        name = changes.pop("name", self.name)
+        migration = super()._replace(**changes)
+        migration.name = name
+        return migration
+
+    # `copy.replace` would otherwise call the tuple's method, which drops the name.
+    __replace__ = _replace
 
 
 def as_migration(step: Any) -> Migration:

@@ -109,7 +109,16 @@ class NamedMigrations(unittest.TestCase):
     def test_a_migration_has_the_three_elements_that_it_had_before_names(self) -> None:
         migration = Migration(id, backfills=[ONES], name="first")
         self.assertEqual(tuple(migration), (id, None, [ONES]))
-        self.assertEqual(migration._replace(down=id).name, "first")
+        self.assertEqual(Migration._field_defaults, {"down": None, "backfills": ()})
+
+    def test_a_changed_copy_of_a_migration_keeps_its_name_and_its_class(self) -> None:
+        class OwnMigration(Migration):
+            pass
+
+        migration = OwnMigration(id, name="first")
+        for changed in [migration._replace(down=id), migration.__replace__(down=id)]:
+            self.assertEqual((type(changed), changed.name, changed.down), (OwnMigration, "first", id))
+        self.assertEqual(migration._replace(name="second").name, "second")
 
     def test_a_merged_one_runs_once_with_its_backfill_and_is_undone_first(self) -> None:
         def adding(name: str) -> Migration:
