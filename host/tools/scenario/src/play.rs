@@ -147,7 +147,7 @@ impl Scenario {
         // A violated invariant comes first, because it is often why a later step has failed.
         check_invariants(&self.invariants, cluster, &starts)?;
         checked?;
-        cluster.tally.warnings = self.failure_policy.judge(&cluster.failure_log)?;
+        self.warnings.add(self.failure_policy.judge(&cluster.failure_log)?);
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use crate::{
     outgoing::Environment,
     servers::Filter,
     service::{Method, Module},
-    unnoticed::{Checks, FailurePolicy},
+    unnoticed::{Checks, FailurePolicy, Warnings},
 };
 
 /// A test of a module. The crate documentation describes the file format.
@@ -35,6 +35,8 @@ pub struct Scenario {
     pub(crate) steps: Vec<Step>,
     pub(crate) invariants: Vec<Invariant>,
     pub(crate) failure_policy: FailurePolicy,
+    /// These are not in the results of a run, because a further public field would break tests that list all fields.
+    pub(crate) warnings: Warnings,
 }
 
 /// One step: its branches run concurrently. The next step begins when all of them have ended.
@@ -288,6 +290,12 @@ impl Scenario {
     /// The name of the scenario's file.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Up to ten failures of the modules that no step has expected, in the seeds that were played so far. With
+    /// `checks = "strict"`, they fail their seeds instead.
+    pub fn warnings(&self) -> Vec<String> {
+        self.warnings.texts()
     }
 
     /// Gives the scenario the strict checks of its project, unless its file has the key `checks` itself.

@@ -1,14 +1,8 @@
 //! Records the events in a cluster: as counters, and as lines for people.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
-};
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use telegraft_sim::settings::Micros;
-
-/// Maximum number of warnings that are kept of many seeds. Their texts may contain ids that differ with each seed.
-const WARNINGS_MAX: usize = 10;
 
 /// Counters of the events in a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,8 +21,6 @@ pub struct Tally {
     pub leaders: u64,
     /// Number of events, by name.
     pub events: BTreeMap<&'static str, u64>,
-    /// Failures of the modules that no step has expected. With `checks = "strict"`, they fail their seeds instead.
-    pub warnings: BTreeSet<String>,
 }
 
 impl Tally {
@@ -42,10 +34,6 @@ impl Tally {
         self.leaders += other.leaders;
         for (name, count) in &other.events {
             *self.events.entry(name).or_default() += count;
-        }
-        self.warnings.extend(other.warnings.iter().cloned());
-        while self.warnings.len() > WARNINGS_MAX {
-            self.warnings.pop_last();
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use parking_lot::Mutex;
 use prost::Message as _;
 use serde::Deserialize;
 use telegraft_machine::{AlarmKey, MachineReader};
@@ -87,6 +88,34 @@ fn describe_failed_alarm(rejection: &Rejection, reader: &MachineReader) -> Resul
 pub(crate) struct FailureLog {
     pub failures: Vec<ModuleFailure>,
     pub expected_rejections: Vec<Rejection>,
+}
+
+/// Maximum number of warnings that are kept. Their texts may contain ids that differ with each seed.
+const WARNINGS_MAX: usize = 10;
+
+/// The warnings of all seeds that a scenario has played.
+#[derive(Debug, Default)]
+pub(crate) struct Warnings(Mutex<BTreeSet<String>>);
+
+impl Warnings {
+    /// Keeps the first ones in alphabetical order, so that the result does not depend on which seed ends first.
+    pub(crate) fn add(&self, new_warnings: BTreeSet<String>) {
+        let mut warnings = self.0.lock();
+        warnings.extend(new_warnings);
+        while warnings.len() > WARNINGS_MAX {
+            warnings.pop_last();
+        }
+    }
+
+    pub(crate) fn texts(&self) -> Vec<String> {
+        self.0.lock().iter().cloned().collect()
+    }
+}
+
+impl Clone for Warnings {
+    fn clone(&self) -> Self {
+        Self(Mutex::new(self.0.lock().clone()))
+    }
 }
 
 /// How a scenario treats failures that no step expects.

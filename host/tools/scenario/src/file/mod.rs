@@ -35,7 +35,7 @@ use crate::{
     service::Module,
     template::{is_name, variables_in},
     time::ADVANCE_MAX,
-    unnoticed::FailurePolicy,
+    unnoticed::{FailurePolicy, Warnings},
 };
 
 /// Maximum number of a branch's clients, and of repetitions by each client.
@@ -193,6 +193,7 @@ fn read(
         steps,
         invariants,
         failure_policy,
+        warnings: Warnings::default(),
     })
 }
 

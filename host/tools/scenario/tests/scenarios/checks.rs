@@ -20,7 +20,9 @@ by = "5s"
 
 #[test]
 fn a_failing_alarm_is_a_warning_and_with_strict_checks_an_error() {
-    let warnings = Vec::from_iter(passes(&beacon(FAILING_ALARM), 2).tally.warnings);
+    let scenario = beacon(FAILING_ALARM);
+    passes(&scenario, 2);
+    let warnings = scenario.warnings();
     assert!(warnings.len() == 1 && warnings[0].starts_with("the alarm \"lease\" has failed: "), "{warnings:?}");
 
     let failed = fails(&beacon(&format!("checks = \"strict\"\n{FAILING_ALARM}")), 1);
@@ -31,7 +33,9 @@ fn a_failing_alarm_is_a_warning_and_with_strict_checks_an_error() {
 fn a_listed_failure_is_neither_a_warning_nor_an_error() {
     for checks in ["warn", "strict"] {
         let text = format!("checks = \"{checks}\"\nexpected_failures = [\"no row\"]\n{FAILING_ALARM}");
-        assert!(passes(&beacon(&text), 1).tally.warnings.is_empty());
+        let scenario = beacon(&text);
+        passes(&scenario, 1);
+        assert!(scenario.warnings().is_empty());
     }
     fails(&beacon(&format!("checks = \"strict\"\nexpected_failures = [\"another\"]\n{FAILING_ALARM}")), 1);
 }

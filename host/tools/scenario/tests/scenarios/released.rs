@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicBool;
 
-use telegraft_scenario::{Failed, NotPassed, Played, Seeds, Wrong};
+use telegraft_scenario::{Failed, NotPassed, Played, Seeds, Tally, Wrong};
 
 use crate::kv;
 
@@ -19,4 +19,13 @@ fn a_test_with_the_names_of_0_5_0_reads_a_failure() {
     assert_eq!(played.seed, 7);
     assert!(played.wrong.is_some());
     assert_eq!(before.passed, 0);
+}
+
+#[test]
+fn a_test_lists_all_fields_that_a_tally_had_in_0_5_0() {
+    let report = kv("[[step]]\ncall = \"Put\"\nrequest = { key = \"a\" }\n").run(0..1).unwrap();
+
+    let Tally { simulated_us, calls, retries, duplicates, entries, leaders, events } = report.tally.clone();
+    assert!(calls > 0 && entries > 0);
+    assert_eq!(Tally { simulated_us, calls, retries, duplicates, entries, leaders, events }, report.tally);
 }

@@ -104,9 +104,9 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
     }
     let Some(wrong) = played.wrong.clone() else {
         if output.json {
-            return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string(), "warnings": played.tally.warnings }));
+            return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string(), "warnings": scenario.warnings() }));
         }
-        print_warnings(&played.tally, output);
+        print_warnings(&scenario.warnings(), output);
         output.line(&format!("seed {seed} passed (event digest {})", played.digest));
         return Ok(());
     };
@@ -140,7 +140,8 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
                 thread_bar.set_message("a seed failed");
             }
         };
-        scenario.run_seeds(&SeedRun { seeds: first..end, jobs, progress: &progress, stop: &thread_stop })
+        let result = scenario.run_seeds(&SeedRun { seeds: first..end, jobs, progress: &progress, stop: &thread_stop });
+        (result, scenario.warnings())
     });
     let result = tokio::select! {
         result = &mut running => result,
@@ -151,14 +152,15 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
         }
     };
     bar.finish_and_clear();
-    let result = result.map_err(|error| Failure::refused(format!("the simulator itself failed: {error}")))?;
+    let (result, warnings) =
+        result.map_err(|error| Failure::refused(format!("the simulator itself failed: {error}")))?;
     match result {
         Ok(report) if report.passed < args.seeds => Err(Failure::refused(format!(
             "stopped by a signal after {} of {}; those passed",
             format_count(report.passed),
             counted(args.seeds, "seed")
         ))),
-        Ok(report) => report_passed(args, &report, output),
+        Ok(report) => report_passed(args, &report, &warnings, output),
         Err(RunError::Mistake(mistake)) => Err(mistake_failure(&mistake)),
         Err(RunError::Failed(failed)) => report_failed(args, &failed, true, output),
     }
@@ -197,26 +199,26 @@ fn tally_json(tally: &Tally) -> Value {
 }
 
 /// Prints the failures of the module that no step has expected.
-fn print_warnings(tally: &Tally, output: Output) {
-    for warning in &tally.warnings {
+fn print_warnings(warnings: &[String], output: Output) {
+    for warning in warnings {
         output.line(&format!("warning: {warning}"));
     }
-    if !tally.warnings.is_empty() {
+    if !warnings.is_empty() {
         output
             .line("To make such failures fail the test, put checks = \"strict\" in telegraft.toml or in the scenario.");
     }
 }
 
 /// Prints the summary of a simulation in which all seeds have passed: its speed, and counts of what happened in it.
-fn report_passed(args: &TestArgs, report: &Report, output: Output) -> Result<(), Failure> {
+fn report_passed(args: &TestArgs, report: &Report, warnings: &[String], output: Output) -> Result<(), Failure> {
     let tally = &report.tally;
     if output.json {
         return output.json(&json!({
             "passed": true, "first": args.first, "seeds": report.passed, "wall_s": report.wall.as_secs_f64(), "tally": tally_json(tally),
-            "warnings": tally.warnings,
+            "warnings": warnings,
         }));
     }
-    print_warnings(tally, output);
+    print_warnings(warnings, output);
     output.line(&format!(
         "{} passed in {:.1} s ({:.0} a second; {:.0} simulated seconds)",
         counted(report.passed, "seed"),
