@@ -20,6 +20,7 @@ const SLOW_SYNC: Duration = Duration::from_millis(250);
 const SLOW_FACTOR: u32 = 10;
 /// A slow disk stays slow down to this factor. The others report their longest recent sync, so with one factor for
 /// both directions, a single longer sync there would end the verdict, and healing could move a replica here.
+/// Below it, the verdict ends at once, so that a leader whose disk has stalled can hand over to this host.
 const STILL_SLOW_FACTOR: u32 = 2;
 /// An overdue wait for the disk holds the host up if it has lasted this many times that median.
 const STALL_FACTOR: u32 = 4;
@@ -277,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_disk_stays_slow_when_single_syncs_of_the_other_hosts_take_longer() {
+    fn a_slow_disk_stays_slow_until_it_recovers_or_the_other_disks_are_about_as_slow() {
         let delays = Delays::default();
         let is_slow = |own_time, others_time| {
             (0..SLOW_SYNCS_IN_A_ROW).for_each(|_| delays.record_sync(ms(own_time)));
