@@ -1,5 +1,5 @@
 //! Measures calls of the poll in a new instance and in a restored one, with their SQL but without a commit. Takes the
-//! poll in Rust, and the files in the variable `POLL_POLICY`, separated by colons: the poll of `telegraft module new`
+//! poll in Rust, and the files in the variable `POLLS`, separated by colons: the poll of `telegraft module new`
 //! in other languages. Before it measures a call, it checks that both instances give the same reply for the same fuel.
 
 use std::path::Path;

@@ -8,7 +8,7 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::Value;
-use telegraft_modules::{BANK, CHAT, KV};
+use telegraft_modules::{BANK, CHAT, KV, POLL};
 use telegraft_proto::v1::{ListModules, modules_client::ModulesClient};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
@@ -330,6 +330,23 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         ensure!(refused.code == 2 && refused.stderr.contains(reason), "{refused:?}");
     }
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_of_the_polls_measures_writes_and_reads() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let [file, data] = ["rust.wasm", "data"].map(|name| folder.path().join(name).display().to_string());
+    fs::write(&file, POLL)?;
+    let mut arguments = vec!["bench", "polls", &file, "--data", &data];
+    arguments.extend("--rounds 1 --seconds 1 --warmup 0 --timeout 30s".split(' '));
+    let ran = telegraft(&arguments).await?;
+    ensure!(ran.code == 0, "{ran:?}");
+    let results = &ran.json()?["results"];
+    for row in ["64", "list"] {
+        ensure!(results[row]["operations_per_second"]["rust"].as_f64() > Some(0.0), "no calls in {row}: {results}");
+        ensure!(results[row]["errors"]["rust"] == 0, "failed calls in {row}: {results}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
