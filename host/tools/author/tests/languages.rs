@@ -309,7 +309,7 @@ fn check_mirror(project: &NewProject, tests: &[&str], main: &str, first_len: usi
     check_replies(&mut rig, include_str!("mirror/extended.json"))?;
     ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_fixtures::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
     check_bell(&mut rig)?;
-    run_tests(&project.folder, tests, if main == "module.py" { 15 } else { 8 })?;
+    run_tests(&project.folder, tests, if main == "module.py" { 16 } else { 8 })?;
     // The services of imported files do not belong to the module.
     let services: Vec<String> = rig.pool.services().map(|service| service.name().to_owned()).collect();
     ensure!(services == ["Users", "Rooms"], "{services:?}");
