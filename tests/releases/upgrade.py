@@ -323,8 +323,10 @@ def check_archive(cluster: Cluster, new: Program, writers: list[Writer]) -> None
     archived = lambda: json.loads(new.run("--json", "backup", "list", "backups/main"))["ranges"][0]
     until("the last write in the archive", lambda: archived()["to"]["index"] >= index)
     later = archived()["backups"][1:]
+    # The newest entries may be only in bundles.
+    bundle_folders = [folder.name for folder in (new.folder / "backups").glob("_log-*")]
     # Shared backups and segments have their modules in `_cluster`.
-    for name in ("main", "_cluster"):
+    for name in (*bundle_folders, "main", "_cluster"):
         left_out = shutil.ignore_patterns(*later, "unf*")
         shutil.copytree(new.folder / "backups" / name, new.folder / "archive" / name, ignore=left_out)
     ran = new.attempt(f"--host={cluster.address(1)}", "restore", "archive/main", "--at", index, "--into", "replayed")
