@@ -38,7 +38,7 @@ const EXAMPLE_HOSTS: &str = r#"["127.0.0.1:7400", "127.0.0.1:7410", "127.0.0.1:7
 /// What the examples print.
 const EXAMPLE_OUTPUT: &str = "version 1: tea\nno such key\n";
 /// The versions of Python's packages that are tested.
-const PYTHON_PACKAGES: [&str; 3] = ["grpcio==1.86.1", "grpcio-tools==1.86.0", "protobuf==7.37.1"];
+const PYTHON_PACKAGES: [&str; 3] = ["grpcio==1.86.1", "grpcio-tools==1.86.1", "protobuf==7.37.1"];
 
 /// The first block of code in a library's README.
 fn example(language: &str) -> Result<String> {
