@@ -80,6 +80,8 @@ class Cluster(Launcher):
         super().__init__(program.folder, port, 3, ip)
         self.program, self.tables = program, tables
         self.ids = list(range(1, size + 1))
+        # Further flags of each command.
+        self.flags: list[str] = []
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         super().__exit__()
@@ -121,8 +123,8 @@ class Cluster(Launcher):
 
     def ask(self, *arguments: object, program: Program | None = None) -> Any:
         """The JSON that a command prints; a list if it prints a document on each of several lines."""
-        host = f"--host={self.address(min(self.living))}"
-        printed = (program or self.program).run("--json", host, f"--timeout={PATIENCE_S:.0f}s", *arguments)
+        flags = ["--json", f"--host={self.address(min(self.living))}", f"--timeout={PATIENCE_S:.0f}s", *self.flags]
+        printed = (program or self.program).run(*flags, *arguments)
         try:
             return json.loads(printed)
         except json.JSONDecodeError:
@@ -131,3 +133,28 @@ class Cluster(Launcher):
     def page(self, host: int, path: str) -> str:
         with HTTP.open(f"http://{self.address(host, 2)}{path}", timeout=PATIENCE_S) as page:
             return str(page.read().decode())
+
+
+class ManagedCluster(Cluster):
+    """Hosts with managed certificates and access control. Commands use the profile in the folder `admin`."""
+
+    def start(self, host: int, program: Program | None = None) -> None:
+        folder = self.folder / f"host-{host}"
+        (folder / "data").mkdir(parents=True, exist_ok=True)
+        settings = f'data_dir = "host-{host}/data"\n'
+        settings += "".join(f'{name}_listen = "{address}"\n' for name, address in self.listening(host).items())
+        (self.folder / f"host-{host}.toml").write_text(settings + self.tables)
+        entry = ["--create", "admin"] if host == 1 else ["--join-token-file", "join.token"]
+        command = [(program or self.program).path, "serve", "--config", f"host-{host}.toml", *entry]
+        self.launch(host, command, folder / "host.log", ENVIRONMENT)
+
+    def create(self) -> None:
+        """Has the hosts join one after another, so that their ids are their numbers. Waits until they vote."""
+        self.flags = ["--profile=admin"]
+        self.start(1)
+        until("an invitation", lambda: self.ask("cluster", "invite", "--out", "join.token"))
+        for host in self.ids[1:]:
+            self.start(host)
+            until(f"host {host} to join", lambda: len(self.ask("cluster", "hosts")["hosts"]) == host)
+        until("all hosts to vote", lambda: all(host["votes"] > 1 for host in self.ask("cluster", "hosts")["hosts"]))
+        self.wait_until_healthy()

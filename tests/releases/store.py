@@ -1,11 +1,12 @@
 #!/usr/bin/env python3
 """Has the program of a release write each kind of file that it stores, and records what it reports about them.
 
-BUILT has the release's `telegraft` and `modules/`. OUT gets:
+BUILT has the release's `telegraft` and `modules/`, with those of modules.py. OUT gets:
 
-    files.tar.xz    one/, three/, tenants/, desk/, papers/: the data folders of a cluster each, its scheduled backups and archive;
+    files.tar.xz    one/, three/, tenants/, desk/, papers/, managed/, shops/, killed/: the data folders of a cluster each,
+                    its scheduled backups and archive; managed/admin/: that cluster's profile and recovery file;
                     machine.tar and cluster.tar: backups of the three hosts; tenants.tar, desk.tar: those of these clusters;
-                    projects/: a new project in each language, and the deployed ones
+                    projects/: a new project in each language, and the deployed ones; merged.wasm: a later version of a module
     reported.json   commands with their output, which tests/tests/upgrade repeats with the current program
 """
 
@@ -15,23 +16,26 @@ import io
 import json
 import lzma
 import shutil
+import signal
 import socket
 import tarfile
 import tempfile
 import threading
 import time
 import urllib.request
+from collections.abc import Callable
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any, ClassVar
 
-from hosts import HTTP, Cluster, Program, ensure, until
+from hosts import HTTP, Cluster, ManagedCluster, Program, ensure, until
 from sign_in import Browser, Provider
 
 # The data folders keep their addresses, which hosts try until they have found each other. No test listens on this one.
 IP = "127.77.0.1"
 # The server of the tenants' pending call. A test listens there, and takes it.
-SHOP = ("127.77.0.2", 17409)
+SHOP_IP = "127.77.0.2"
 SECRET = "only for the tests of a release"
 TABLES = '[machine]\ndigest_interval = "200ms"\n[backups]\nfolder = "backups"\nlog_interval = "200ms"\n'
 # Keys of the output that depend on the program, the time or the newest index.
@@ -59,6 +63,11 @@ providers.work = { issuer = "ISSUER", client_id = "papers", allow = ["*@work.tes
 BULK_ROWS = 36
 BULK_SUMMARY = "SELECT id, note, hex(substr(noise, 1, 8)) AS head, hex(substr(noise, -8)) AS tail FROM bulk ORDER BY id"
 SEARCH = "SELECT id, rank FROM text_search(notes_text, 'cafe') AS found ORDER BY id"
+# Enough busy machines for a host to write bundles.
+SHOPS = [f"shop-{number}" for number in range(5)]
+# No follower begins an election while its leader is paused.
+CALM_RAFT = '[raft]\nelection_min = "5s"\nelection_max = "10s"\n'
+UNAPPLIED_WRITES = 3
 Report = dict[str, Any]
 
 
@@ -125,8 +134,8 @@ def point(cluster: Cluster, key: str) -> Report:
     return {"key": key, "index": link(cluster, "main", key), "reports": rows(cluster, "main")}
 
 
-def wait_until_archived(cluster: Cluster, index: int, backups: int = 1) -> None:
-    ranges = lambda: json.loads(cluster.program.run("--json", "backup", "list", "backups/main"))["ranges"]
+def wait_until_archived(cluster: Cluster, index: int, backups: int = 1, machine: str = "main") -> None:
+    ranges = lambda: json.loads(cluster.program.run("--json", "backup", "list", f"backups/{machine}"))["ranges"]
     has_it = lambda one: one["to"]["index"] >= index and len(one["backups"]) >= backups
     until("the archive", lambda: [has_it(one) for one in ranges()] == [True])
 
@@ -266,11 +275,11 @@ def create_with_key(cluster: Cluster) -> None:
     wait_until_archived(cluster, 0)
 
 
-def of_tenants(cluster: Cluster, modules: Path) -> Report:
+def of_tenants(cluster: Cluster, modules: Path, shop_address: str) -> Report:
     """One host with a call that waits for its server and has a secret, one for another machine, and a rollout under way."""
     create_with_key(cluster)
     cluster.ask("module", "activate", modules / "teller.wasm")
-    shop = f"http://{SHOP[0]}:{SHOP[1]}"
+    shop = f"http://{shop_address}"
     cluster.ask("setting", "set", "opening=100")
     cluster.ask("destination", "allow", shop)
     cluster.ask("secret", "set", "pay", "--destination", shop, "--file", "secret")
@@ -292,7 +301,7 @@ def of_tenants(cluster: Cluster, modules: Path) -> Report:
         "records": [report(cluster, *command) for command in commands],
         "rollout": [report(cluster, "rollout", "show")],
         "main": [*rows(cluster, "main"), report(cluster, "setting", "list", machine="main")],
-        "call": {"address": f"{SHOP[0]}:{SHOP[1]}", "key": Busy.keys.pop(), "authorization": f"Bearer {SECRET}"},
+        "call": {"address": shop_address, "key": Busy.keys.pop(), "authorization": f"Bearer {SECRET}"},
         "index": index,
     }
     cluster.ask("backup", "../tenants.tar")
@@ -457,9 +466,103 @@ def of_papers(cluster: Cluster, modules: Path, issuer: str) -> Report:
     return reported | {"time_s": int(time.time()) + 1}
 
 
+def of_managed_hosts(cluster: Cluster, modules: Path) -> Report:
+    """Three hosts with rotated CAs, stored settings and a secret. The profile and the recovery file have the first CA."""
+    cluster.create()
+    wait_until_archived(cluster, 0)
+    cluster.ask("cluster", "rotate-ca")
+    cluster.ask("cluster", "config", "heal.after=7h", "requests.payload_bytes_max=64KiB", "tls.names=db.example.test")
+    cluster.ask("module", "activate", modules / "kv.wasm")
+    (cluster.program.folder / "secret").write_text(SECRET)
+    cluster.ask("secret", "set", "hook", "--for-routes", "--file", "secret")
+    token = cluster.ask("token", "create", "ada", "--role", "read@main")["token"]
+    wait_until_archived(cluster, int(cluster.ask("call", "Put", '{"key": "a", "value": "cmVk"}')["index"]))
+    cluster.wait_until_healthy()
+    records = [report(cluster, "cluster", "config"), report(cluster, "secret", "list")]
+    reported = {"hosts": 3, "records": records, "token": token}
+    for host in cluster.ids:
+        cluster.stop(host)
+    # The tests set their clocks to this time, at which the CAs are valid.
+    return reported | {"time_s": int(time.time()) + 1}
+
+
+def write_to_shops(cluster: Cluster) -> bool:
+    """Writes to all busy machines at once, and waits for their archives. Returns whether only bundles have the writes."""
+    indexes = {}
+    for machine in SHOPS:
+        headers = {"content-type": "application/json", "telegraft-machine": machine}
+        put = urllib.request.Request(f"http://{cluster.address(1)}/kv.v1.Kv/Put", b'{"key": "a"}', headers)
+        with HTTP.open(put) as reply:
+            indexes[machine] = int(reply.headers["telegraft-index"])
+    for machine, index in indexes.items():
+        wait_until_archived(cluster, index, machine=machine)
+    segments = lambda machine: cluster.program.folder.glob(f"backups/{machine}/*/*.segment")
+    return all(int(path.name[:20]) < index for machine, index in indexes.items() for path in segments(machine))
+
+
+def of_shops(cluster: Cluster, modules: Path) -> Report:
+    """One host whose newest entries are only in bundles. `main` imports WASI, and `spa` has run a named migration."""
+    cluster.create()
+    wait_until_archived(cluster, 0)
+    cluster.ask("module", "activate", modules / "stamps.wasm")
+    for _ in range(3):
+        index = int(cluster.ask("request", "stamps/add", "--raw", "")["index"])
+    wait_until_archived(cluster, index)
+    cluster.ask("machine", "create", "spa", "--module", modules / "branch.wasm")
+    wait_until_archived(cluster, 0, machine="spa")
+    shutil.copy(modules / "merged.wasm", cluster.program.folder.parent)
+    for machine in SHOPS:
+        cluster.ask("machine", "create", machine, "--module", modules / "kv.wasm")
+    until("writes that only bundles have", lambda: write_to_shops(cluster))
+    reported = {"hosts": 1, "machines": {machine: rows(cluster, machine) for machine in ["main", "spa", *SHOPS]}}
+    # A host that is asked to stop would write segments.
+    cluster.kill(1)
+    return reported
+
+
+def replica_of_main(cluster: Cluster, host: int) -> Report:
+    return next(one for one in json.loads(status(cluster, host))["machines"] if one["machine"] == "main")
+
+
+def of_killed_hosts(cluster: Cluster, modules: Path) -> Report:
+    """Three hosts that were killed when all had writes of `main` in their logs, and none had applied these."""
+    cluster.create()
+    cluster.ask("module", "activate", modules / "kv.wasm")
+    cluster.ask("machine", "create", "idle", "--from", "main")
+    for machine in ("idle", "main"):
+        cluster.ask("call", "Put", '{"key": "a"}', "--machine", machine)
+    until("equal replicas", lambda: cluster.ask("status", "--digest", "--machine", "idle"))
+    reported = {"hosts": 3, "idle": rows(cluster, "idle"), "unapplied_writes": UNAPPLIED_WRITES}
+    acknowledged = int(cluster.ask("call", "Put", '{"key": "acknowledged"}')["index"])
+    replicas = lambda: {host: replica_of_main(cluster, host) for host in cluster.ids}
+    until("the write on all hosts", lambda: all(int(one["appliedIndex"]) >= acknowledged for one in replicas().values()))
+    leader = next(host for host, replica in replicas().items() if replica["role"] == "ROLE_LEADER")
+    followers = [host for host in cluster.ids if host != leader]
+    before = replica_of_main(cluster, leader)
+    has_the_writes = lambda host: int(replica_of_main(cluster, host)["lastIndex"]) >= int(before["lastIndex"]) + UNAPPLIED_WRITES
+
+    # The leader sends the entries to paused followers, and is paused before these can acknowledge them.
+    for host in followers:
+        cluster.living[host].send_signal(signal.SIGSTOP)
+    connections = [HTTPConnection(cluster.address(leader)) for _ in range(UNAPPLIED_WRITES)]
+    for number, connection in enumerate(connections):
+        headers = {"content-type": "application/json", "telegraft-client-id": f"client-{number}", "telegraft-request-id": "1"}
+        connection.request("POST", "/kv.v1.Kv/Put", '{"key": "unapplied"}', headers)
+    until("the writes in the leader's log", lambda: has_the_writes(leader))
+    cluster.living[leader].send_signal(signal.SIGSTOP)
+    for host in followers:
+        cluster.living[host].send_signal(signal.SIGCONT)
+    for host in followers:
+        until(f"the writes in the log of host {host}", lambda: has_the_writes(host), within_s=3)
+        ensure(replica_of_main(cluster, host)["appliedIndex"] == before["appliedIndex"], f"host {host} has applied them")
+    for host in cluster.ids:
+        cluster.kill(host)
+    return reported | {"engine": before["engine"]}
+
+
 def pack(folder: Path, to: Path) -> None:
     """Writes the stored files, without compiled modules, RocksDB's own log, and the names of their owner."""
-    patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*", "*/secrets.key", "projects/**/*"]
+    patterns = ["*.tar", "*.wasm", "*/backups/**/*", "*/host-*/data/**/*", "*/secrets.key", "*/admin/*", "projects/**/*"]
     paths = {path for pattern in patterns for path in folder.glob(pattern)}
     paths = {path for path in paths if path.suffix != ".cwasm" and not path.name.startswith("LOG")}
     with lzma.open(to, "wb", preset=9) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
@@ -473,6 +576,13 @@ def pack(folder: Path, to: Path) -> None:
             archive.addfile(entry, io.BytesIO(content))
 
 
+def save(folder: Path, reported: Report, out: Path) -> None:
+    pack(folder, folder / "files.tar.xz")
+    out.mkdir(parents=True, exist_ok=True)
+    shutil.copy(folder / "files.tar.xz", out)
+    (out / "reported.json").write_text(json.dumps(reported, ensure_ascii=False, separators=(",", ":")) + "\n")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("built", type=Path, metavar="BUILT")
@@ -481,28 +591,32 @@ def main() -> None:
     arguments = parser.parse_args()
     built, port = arguments.built.absolute(), arguments.port
     threading.Thread(target=HTTPServer((IP, port + 9), Endpoint).serve_forever, daemon=True).start()
-    threading.Thread(target=HTTPServer(SHOP, Busy).serve_forever, daemon=True).start()
-    with tempfile.TemporaryDirectory() as name:
-        folder, reported = Path(name), {}
-        for name, size in (("one", 1), ("three", 3), ("tenants", 1), ("desk", 1), ("papers", 1)):
+    threading.Thread(target=HTTPServer((SHOP_IP, port + 9), Busy).serve_forever, daemon=True).start()
+    issuer = Provider.start(IP, port + 10)
+    modules = built / "modules"
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        reported = {}
+
+        def record(
+            name: str, size: int, fill_cluster: Callable[..., Report], *more: str, kind: type[Cluster] = Cluster, tables: str = TABLES
+        ) -> None:
+            print(f"recording {name}", flush=True)
             (folder / name / "backups").mkdir(parents=True)
-            with Cluster(Program(built / "telegraft", folder / name), size, port, TABLES, IP) as cluster:
-                if name == "tenants":
-                    reported[name] = of_tenants(cluster, built / "modules")
-                elif name == "desk":
-                    reported[name] = of_desk(cluster, built / "modules")
-                elif name == "papers":
-                    reported[name] = of_papers(cluster, built / "modules", Provider.start(IP, port + 10))
-                elif size == 1:
-                    reported[name] = of_one_host(cluster, built / "modules")
-                else:
-                    reported[name] = of_three_hosts(cluster, built / "modules", f"http://{IP}:{port + 9}/events")
+            with kind(Program(built / "telegraft", folder / name), size, port, tables, IP) as cluster:
+                reported[name] = fill_cluster(cluster, modules, *more)
+
+        record("one", 1, of_one_host)
+        record("three", 3, of_three_hosts, f"http://{IP}:{port + 9}/events")
+        record("tenants", 1, of_tenants, f"{SHOP_IP}:{port + 9}")
+        record("desk", 1, of_desk)
+        record("papers", 1, of_papers, issuer)
+        record("managed", 3, of_managed_hosts, kind=ManagedCluster)
+        record("shops", 1, of_shops)
+        record("killed", 3, of_killed_hosts, tables=CALM_RAFT)
         for language in ("javascript", "python", "rust", "typescript"):
             Program(built / "telegraft", folder).run("module", "new", "poll", "--language", language, f"projects/{language}")
-        pack(folder, folder / "files.tar.xz")
-        arguments.out.mkdir(parents=True, exist_ok=True)
-        shutil.copy(folder / "files.tar.xz", arguments.out)
-    (arguments.out / "reported.json").write_text(json.dumps(reported, ensure_ascii=False, separators=(",", ":")) + "\n")
+        save(folder, reported, arguments.out)
 
 
 if __name__ == "__main__":
