@@ -55,7 +55,7 @@ impl Polls {
         let mut database = self.database.take().expect("the database");
         database.begin().expect("a transaction");
         database.effects().begin(i64::MAX);
-        database.enter_guest(&LIMITS, &context.stamp(), None);
+        database.enter_guest(&LIMITS, &context.stamp());
         let mut guest = compiler.fresh(&self.module, InstanceLimits::DEFAULT, label("poll", "1")).expect("an instance");
         let (database, reply) = guest.ask(database, context, ask);
         let called = ((reply.expect("a reply"), guest.fuel_used()), guest.is_restored());

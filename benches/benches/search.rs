@@ -44,7 +44,7 @@ fn message(number: u64) -> String {
 /// Runs a guest's statement with the default limits. Returns its first column and its steps.
 fn run(database: &mut Database, sql: &str, params: &[Value]) -> Result<(Vec<Value>, u64)> {
     database.effects().begin(i64::MAX);
-    database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), None);
+    database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default());
     let rows = database.query(sql, params).map_err(|end| format!("{sql}: {end:?}"));
     Ok((rows?.values, database.leave_guest().sql_steps))
 }

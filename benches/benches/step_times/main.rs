@@ -58,7 +58,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     database.begin()?;
     database.effects().begin(i64::MAX);
     for sql in tables().into_iter().chain(to_compile()) {
-        database.enter_guest(&SqlLimits { sql_steps: u64::MAX, ..LIMITS }, &Stamp::default(), None);
+        database.enter_guest(&SqlLimits { sql_steps: u64::MAX, ..LIMITS }, &Stamp::default());
         database.execute(&sql, &[]).map_err(|end| format!("{end:?}: {sql}"))?;
         database.leave_guest();
     }
@@ -70,7 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         "statement", "us a step", "s with defaults", "s, steps only", "s, with pages"
     );
     for (name, sql) in statements().into_iter().chain(of_json()).chain(compiled()) {
-        database.enter_guest(&LIMITS, &Stamp::default(), None);
+        database.enter_guest(&LIMITS, &Stamp::default());
         let begun = cpu_time()?;
         let answer = database.query(&sql, if sql.contains("?1") { &fraction } else { &[] });
         if name.starts_with("compile") {

@@ -27,14 +27,6 @@ pub(crate) struct CallOutcome {
     pub died: bool,
 }
 
-/// The result of one attempt of a call.
-struct CallAttempt {
-    guest: Guest,
-    answer: Result<Bytes, CallAbort>,
-    /// If given, the call must be undone and restarted, with this value as its `restart_reach`.
-    restart_reach: Option<i32>,
-}
-
 impl From<CallAbort> for CallOutcome {
     /// The result of a call that ended without an instance.
     fn from(ended: CallAbort) -> CallOutcome {
@@ -57,7 +49,7 @@ impl Core {
             return Err(Cause::NoModuleActive.into());
         };
         let started_at = self.costs().begin();
-        let mut reused = if reuse { batch.take_instance() } else { None };
+        let reused = if reuse { batch.take_instance() } else { None };
         let was_reused = reused.is_some();
         let mut limits = active.limits;
         // Every replica must use the machine's replicated limits. The injected defect uses a limit of this host
@@ -65,21 +57,11 @@ impl Core {
         if defects::active(Defect::NondeterministicGuest) {
             limits.sql_steps = self.host_dependent_step_limit(batch.meta());
         }
-        let mut restart_reach = None;
-        let (mut guest, answer) = loop {
-            let guest = match reused.take() {
-                Some(guest) => guest,
-                None => active.fresh_instance(self.compiler())?,
-            };
-            let attempt = self.attempt_call(batch.meta(), guest, &limits, ask, restart_reach)?;
-            restart_reach = attempt.restart_reach;
-            // SQLite may need the call to be restarted. A fresh instance is simply restarted in this loop. A reused
-            // instance has died of the interruption, and the caller runs the entry again in a fresh one.
-            if restart_reach.is_none() || was_reused {
-                break (attempt.guest, attempt.answer);
-            }
-            self.rewind("_telegraft_entry")?;
+        let mut guest = match reused {
+            Some(guest) => guest,
+            None => active.fresh_instance(self.compiler())?,
         };
+        let answer = self.call_instance(batch.meta(), &mut guest, &limits, ask)?;
         if let Some(started_at) = started_at {
             self.costs().set_time(started_at.elapsed());
         }
@@ -94,8 +76,7 @@ impl Core {
         Ok(CallOutcome { answer, worn, died })
     }
 
-    /// Calls a fresh instance of `module`, which need not be the active one, within the open entry. If SQLite needs the
-    /// call to be restarted, undoes it and calls another fresh instance.
+    /// Calls a fresh instance of `module`, which need not be the active one, within the open entry.
     pub(crate) fn call_fresh_instance(
         &mut self,
         batch: &Batch,
@@ -103,59 +84,34 @@ impl Core {
         limits: &Limits,
         ask: &GuestRequest<'_>,
     ) -> Result<Bytes, CallAbort> {
-        self.execute("SAVEPOINT _telegraft_ask")?;
-        let mut restart_reach = None;
-        let answer = loop {
-            let guest = Guest::instantiate(&module.prepared, (*limits).into(), Arc::clone(&module.label), None)?;
-            let attempt = self.attempt_call(batch.meta(), guest, limits, ask, restart_reach)?;
-            restart_reach = attempt.restart_reach;
-            if restart_reach.is_none() {
-                break attempt.answer;
-            }
-            self.rewind("_telegraft_ask")?;
-        };
-        // Some errors abort the whole transaction, and then there is no savepoint to release.
-        if !self.conn()?.is_autocommit() {
-            self.execute("RELEASE _telegraft_ask")?;
-        }
-        answer
+        let mut guest = Guest::instantiate(&module.prepared, (*limits).into(), Arc::clone(&module.label), None)?;
+        self.call_instance(batch.meta(), &mut guest, limits, ask)?
     }
 
-    /// Undoes what the open call has done since `savepoint`, so that the call can begin again.
-    fn rewind(&mut self, savepoint: &str) -> Result<(), MachineFault> {
-        let effects = self.database()?.effects();
-        effects.forget();
-        effects.take_tables();
-        self.execute(&format!("ROLLBACK TO {savepoint}"))?;
-        self.database_mut()?.after_undo()
-    }
-
-    /// Makes one call, and lends the database to the instance for it. If `restart_reach` is given (the
-    /// [`CallEnd::restart_reach`] of the previous attempt), statements can be undone one by one.
-    fn attempt_call(
+    /// Makes one call, and lends the database to the instance for it.
+    fn call_instance(
         &mut self,
         meta: &Meta,
-        mut guest: Guest,
+        guest: &mut Guest,
         limits: &Limits,
         ask: &GuestRequest<'_>,
-        restart_reach: Option<i32>,
-    ) -> Result<CallAttempt, MachineFault> {
+    ) -> Result<Result<Bytes, CallAbort>, MachineFault> {
         if let (Some(failpoint), GuestRequest::Apply { payload, .. }) = (&self.options().failpoint, ask) {
             failpoint.check_payload(payload)?;
         }
         let mut database = self.lend_database()?;
         let started_at = self.costs().begin();
         let context = context(meta);
-        database.enter_guest(&(*limits).into(), &context.stamp(), restart_reach);
+        database.enter_guest(&(*limits).into(), &context.stamp());
         let (database, answer) = guest.ask(database, context, ask);
         let database = self.end_loan(database)?;
         let answer = answer.and_then(|reply| database.check_references().map(|()| reply));
-        let CallEnd { sql_steps, restart_reach } = database.leave_guest();
+        let CallEnd { sql_steps } = database.leave_guest();
         if let Some(started_at) = started_at {
             let cost = Cost { fuel: guest.fuel_used(), sql_steps, time: started_at.elapsed() };
             self.costs().add(meta.applied, cost);
         }
-        Ok(CallAttempt { guest, answer, restart_reach })
+        Ok(answer)
     }
 
     /// A limit of SQL steps that depends on the machine's folder, and so differs between hosts. Only for the

@@ -204,8 +204,8 @@ pub use self::{
 pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{
     BackgroundWork, CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES,
-    TracedStatement, Value, enable_memory_budgets, follow_anchors, keep_less_memory, quote, return_free_memory,
-    stop_counting_memory,
+    TracedStatement, Value, check_library as check_sqlite, enable_memory_budgets, follow_anchors, keep_less_memory,
+    quote, return_free_memory, stop_counting_memory,
     stored_files::{FileState, Linker, StoredFile},
 };
 pub use telegraft_states::{

@@ -15,7 +15,7 @@ use telegraft_wasm::Context;
 use crate::crashes::{CrashHalt, Failpoint};
 
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
-const SETTINGS: u32 = 6;
+const SETTINGS: u32 = 7;
 
 /// Number of entries after which a session forgets its answer to a request.
 pub const SESSION_ENTRIES: u64 = 65_536;
@@ -188,6 +188,6 @@ mod tests {
     fn the_engine_s_name_has_all_of_its_parts() {
         let sqlite = rusqlite::version();
         let processor = telegraft_wasm::PROCESSOR;
-        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 20"));
+        assert_eq!(engine_name(), format!("wasmtime 52.0.1, sqlite {sqlite}, {processor}, settings 23"));
     }
 }

@@ -1,9 +1,9 @@
 //! Runs an operator's statement under the rules of a module's writes, for an entry or a dry run. Owns its limit of
 //! steps.
 
-use telegraft_ports::{CallAbort, Cause, MachineFault, Rejection, truncate_text};
+use telegraft_ports::{CallAbort, Cause, Rejection, truncate_text};
 use telegraft_proto::v1::bad_row::Violation;
-use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Value, fault};
+use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Value};
 
 use crate::state::{
     limits::Limits,
@@ -39,32 +39,14 @@ pub(crate) struct StatementResult {
 impl Statement<'_> {
     /// Runs it for all rows, as the first thing in the savepoint `_telegraft_entry`. After a failure, that must be
     /// undone.
-    pub(crate) fn run(
-        &self,
-        database: &mut Database,
-        meta: &Meta,
-        limits: &Limits,
-    ) -> Result<StatementResult, MachineFault> {
+    pub(crate) fn run(&self, database: &mut Database, meta: &Meta, limits: &Limits) -> StatementResult {
         let extra_steps = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
         let extra_steps = extra_steps.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
         let sql_steps = limits.sql_steps.saturating_add(extra_steps).min(Limits::MAX.sql_steps);
         let limits = SqlLimits { sql_steps, ..SqlLimits::from(*limits) };
-        let mut restart_reach = None;
-        loop {
-            database.enter_guest(&limits, &context(meta).stamp(), restart_reach);
-            let changed = self.run_rows(database);
-            let end = database.leave_guest();
-            restart_reach = end.restart_reach;
-            if restart_reach.is_none() {
-                return Ok(StatementResult { changed, sql_steps: end.sql_steps });
-            }
-            // SQLite needs the statement to be restarted, so what it has done is undone first.
-            database.effects().forget();
-            database.effects().take_tables();
-            let undone = database.host().execute_batch("ROLLBACK TO _telegraft_entry");
-            undone.map_err(|e| fault("cannot undo a statement", e))?;
-            database.after_undo()?;
-        }
+        database.enter_guest(&limits, &context(meta).stamp());
+        let changed = self.run_rows(database);
+        StatementResult { changed, sql_steps: database.leave_guest().sql_steps }
     }
 
     /// Runs the statement once for each row of parameters. Returns the number of changed rows.

@@ -100,6 +100,7 @@ pub enum Flaw {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the text says it")]
 pub enum LongKey {
+    /// Only in the replay of an engine that could not measure such a key.
     #[error(
         "the table {table} has an index on an expression or a virtual column ({index}), so statements with values over {max} \
          bytes cannot write to it, nor can any while a definition in the schema is that long; index an ordinary or a STORED \

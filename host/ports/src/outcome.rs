@@ -47,12 +47,10 @@ pub enum CallAbort {
     Rejected(Rejection),
     /// This host failed.
     Fault(MachineFault),
-    /// The call has no result yet and must begin again. Never an outcome.
-    Again,
 }
 
 impl CallAbort {
-    /// The rejection, if the call cannot begin again.
+    /// The rejection.
     ///
     /// # Errors
     ///
@@ -61,9 +59,6 @@ impl CallAbort {
         match self {
             CallAbort::Rejected(rejection) => Ok(rejection),
             CallAbort::Fault(fault) => Err(fault),
-            CallAbort::Again => Err(MachineFault::new(
-                "a call was to begin again, and did not: this is a bug in Telegraft; please report it",
-            )),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use rusqlite::{
     Error as SqlError,
-    types::{ToSql, ToSqlOutput, ValueRef},
+    types::{Assign, ToSql, ValueRef},
 };
 
 /// The answer of a replacement function. Text may be any bytes that SQLite accepts as text.
@@ -18,15 +18,15 @@ pub(crate) enum FunctionResult {
 }
 
 impl ToSql for FunctionResult {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(match self {
-            FunctionResult::Null => ToSqlOutput::Borrowed(ValueRef::Null),
-            FunctionResult::Integer(i) => ToSqlOutput::Borrowed(ValueRef::Integer(*i)),
-            FunctionResult::Real(r) => ToSqlOutput::Borrowed(ValueRef::Real(*r)),
-            FunctionResult::Text(t) => ToSqlOutput::Borrowed(ValueRef::Text(t)),
-            FunctionResult::Blob(b) => ToSqlOutput::Borrowed(ValueRef::Blob(b)),
-            FunctionResult::Argument(i) => ToSqlOutput::Arg(*i),
-        })
+    fn to_sql(&self, target: Assign<'_>) -> rusqlite::Result<()> {
+        match self {
+            FunctionResult::Null => target.assign_null(),
+            FunctionResult::Integer(i) => target.assign_int(*i),
+            FunctionResult::Real(r) => target.assign_real(*r),
+            FunctionResult::Text(t) => ValueRef::Text(t).to_sql(target),
+            FunctionResult::Blob(b) => target.assign_transient_blob(b),
+            FunctionResult::Argument(i) => target.assign_arg(*i),
+        }
     }
 }
 

@@ -39,10 +39,10 @@ pub(crate) struct MemoryBound {
 /// How the short blocks of a statement's programs count.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProgramAccounting {
-    /// Not by their programs: in a read, where all blocks count as they are allocated, and for the engine of the
-    /// release e3f8f8e4.
+    /// Not by their programs: in a read, where all blocks count as they are allocated, and under the
+    /// [rules](crate::MemoryRule) of the first engines.
     Ignored,
-    /// By their [estimate](crate::footprint) alone, for the engine of the release 0.5.0.
+    /// By their [estimate](crate::footprint) alone.
     Estimated,
     /// By the lower of that and their [measurement](crate::frames).
     Measured,

@@ -9,7 +9,13 @@
 //! reason statements are dropped from the cache after every change of the schema, and the schema is reloaded, outside
 //! the count, after every rollback in a transaction that has changed it (SQLite then discards it entirely).
 
-use std::{cell::RefCell, fs::File, path::Path, sync::Arc, time::Duration};
+use std::{
+    cell::RefCell,
+    fs::File,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use telegraft_ports::{
@@ -33,13 +39,15 @@ use crate::{
     effects::Effects,
     errors::fault,
     files::{file_fault, sync_dir, with_suffix},
-    footprint::MemoryEstimate,
     heap::turn_off_lookaside,
+    internals::check_library,
     limits::SqlLimits,
     lookups::Key,
     marks::ReadMarks,
     outputs::Output,
     policy::{self, Mode, Policy},
+    program_analysis::ProgramAnalysis,
+    rules::SqlRules,
     shared::SharedResults,
     stamp::Stamp,
     stored_files::Linker,
@@ -91,6 +99,7 @@ pub struct Database {
     pub(crate) linker: Option<Arc<dyn Linker>>,
     /// The bound on the memory of a guest's statement, in bytes.
     pub(crate) statement_bytes_max: Option<u32>,
+    pub(crate) rules: SqlRules,
     /// The memory that the connection keeps between calls, as a part of the host's budget.
     caches: MemoryReservation,
     /// Set if a thread keeps the WAL short. Dropped after the connection.
@@ -104,12 +113,6 @@ pub(crate) struct Transaction {
     pub(crate) schema_changed: bool,
     /// See [`Database::ignore_pages`].
     pub(crate) ignores_pages: bool,
-    /// See [`Database::ignore_programs`].
-    pub(crate) ignores_programs: bool,
-    /// See [`Database::only_estimate_programs`].
-    pub(crate) estimates_programs: bool,
-    /// See [`Database::hide_file_list`].
-    pub(crate) hides_file_list: bool,
 }
 
 /// State that lives as long as a guest's call.
@@ -123,17 +126,14 @@ pub(crate) struct CallState {
     pub(crate) allowance: i64,
     /// The longest value that the guest may use, in bytes.
     pub(crate) value_bytes: i32,
-    /// Set if the call was restarted: each of its statements can be undone, and its DDL has at least this reach, in
-    /// bytes ([`crate::statement`]).
-    pub(crate) restart_reach: Option<i32>,
-    /// Set if the call must be restarted, with this value as its `restart_reach`.
-    pub(crate) wants_restart: Option<i32>,
+    /// The smallest reach of its DDL, in bytes. It grows whenever DDL has to begin again.
+    pub(crate) ddl_reach: i32,
     /// Whether the call has dropped a table without foreign keys. Then all foreign keys are checked when it ends.
     pub(crate) keys_unchecked: bool,
 }
 
 impl CallState {
-    fn new(limits: &SqlLimits, time_us: u64, restart_reach: Option<i32>) -> CallState {
+    fn new(limits: &SqlLimits, time_us: u64) -> CallState {
         let steps = i64::try_from(limits.sql_steps).unwrap_or(i64::MAX);
         CallState {
             limits: *limits,
@@ -141,11 +141,26 @@ impl CallState {
             steps_left: steps,
             allowance: allowance(steps),
             value_bytes: i32::try_from(limits.value_bytes).unwrap_or(VALUE_BYTES_HOST),
-            restart_reach,
-            wants_restart: None,
+            ddl_reach: REACH_MIN,
             keys_unchecked: false,
         }
     }
+
+    pub(crate) fn unspent_steps(&self) -> UnspentSteps {
+        UnspentSteps { steps_left: self.steps_left, allowance: self.allowance }
+    }
+
+    pub(crate) fn restore_steps(&mut self, unspent: UnspentSteps) {
+        self.steps_left = unspent.steps_left;
+        self.allowance = unspent.allowance;
+    }
+}
+
+/// The steps that a call may still use at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct UnspentSteps {
+    steps_left: i64,
+    allowance: i64,
 }
 
 /// The result of a guest's call on its connection.
@@ -153,8 +168,6 @@ impl CallState {
 pub struct CallEnd {
     /// SQL steps that the call has used.
     pub sql_steps: u64,
-    /// Set if the call must be undone and restarted: the value to pass to [`Database::enter_guest`].
-    pub restart_reach: Option<i32>,
 }
 
 /// The tables that a statement reads, each with the key of its rows if there is one.
@@ -178,8 +191,8 @@ pub(crate) struct SchemaCache {
     pub(crate) analyses: TextAnalyses,
     /// What statements use, by their texts.
     pub(crate) uses: ByText<TableUses>,
-    /// What the programs of cached statements can hold, by their texts.
-    pub(crate) reserves: ByText<MemoryEstimate>,
+    /// What follows from the programs of cached statements, by their texts.
+    pub(crate) programs: ByText<ProgramAnalysis>,
     /// Bytes of the compiled statements that were added to the cache.
     pub(crate) compiled_bytes: u64,
 }
@@ -210,6 +223,7 @@ impl SchemaSize {
 impl Database {
     /// Opens the writing connection. Creates the file if it does not exist.
     pub fn open_writer(path: &Path) -> Result<Database, MachineFault> {
+        check_library()?;
         let opened = Database::open_wal(path, OpenFlags::SQLITE_OPEN_CREATE);
         opened.map_err(|e| fault(&format!("cannot open {}", path.display()), e))
     }
@@ -244,6 +258,7 @@ impl Database {
 
     /// Opens a read-only connection.
     pub fn open_reader(path: &Path) -> Result<Database, MachineFault> {
+        check_library()?;
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let opened = (|| {
             let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
@@ -293,6 +308,7 @@ impl Database {
             shared_results: None,
             linker: None,
             statement_bytes_max: Some(STATEMENT_BYTES_MAX),
+            rules: SqlRules::CURRENT,
             caches: HOST.empty_reservation(if writable { Holder::Writers } else { Holder::Readers }),
             checkpointer: None,
         })
@@ -481,16 +497,10 @@ impl Database {
         self.statement_bytes_max = bytes;
     }
 
-    /// Sets whether the bound on memory leaves out what [programs can hold](crate::footprint), for the next calls of
-    /// the open transaction. Only for entries of an engine that did so.
-    pub fn ignore_programs(&mut self, ignores: bool) {
-        self.transaction.ignores_programs = ignores;
-    }
-
-    /// Sets whether programs count by their estimate without being [measured](crate::frames), for the next calls of the
-    /// open transaction. Only for entries of an engine that did so.
-    pub fn only_estimate_programs(&mut self, only_estimates: bool) {
-        self.transaction.estimates_programs = only_estimates;
+    /// Sets the rules of the next calls. They are [`SqlRules::CURRENT`] at first.
+    pub fn set_rules(&mut self, rules: SqlRules) {
+        self.rules = rules;
+        self.policy.call.has_first_text_rules.store(rules.has_first_text_rules, Relaxed);
     }
 
     /// Rolls back the open transaction, if an error has not done so already.
@@ -516,12 +526,11 @@ impl Database {
         run().map(drop).map_err(|e| fault(&format!("{sql} failed"), e))
     }
 
-    /// Lends the connection to a guest until [`Database::leave_guest`]. If the call is restarted, `restart_reach`
-    /// is the [`CallEnd::restart_reach`] of its first attempt.
-    pub fn enter_guest(&mut self, limits: &SqlLimits, stamp: &Stamp, restart_reach: Option<i32>) {
+    /// Lends the connection to a guest until [`Database::leave_guest`].
+    pub fn enter_guest(&mut self, limits: &SqlLimits, stamp: &Stamp) {
         self.policy.set_mode(if self.writable { Mode::Write } else { Mode::Read });
         self.policy.call.entry.begin(stamp);
-        self.call = Some(CallState::new(limits, stamp.time_us, restart_reach));
+        self.call = Some(CallState::new(limits, stamp.time_us));
         if let Some(trace) = &self.trace {
             trace.replace_with(|last| Trace { extra_statements: last.extra_statements, ..Trace::default() });
         }
@@ -545,14 +554,14 @@ impl Database {
 
     /// Lends the connection to a guest for a read. Its statements end when it is canceled.
     pub fn enter_query(&mut self, limits: &SqlLimits, stamp: &Stamp, cancellation: &Cancellation) {
-        self.enter_guest(limits, stamp, None);
+        self.enter_guest(limits, stamp);
         self.policy.call.meter.set_cancellation(cancellation);
     }
 
     /// Lends the writing connection to a guest for a read between two entries. The read cannot be canceled, so its
     /// limits must be small. A statement that could write ends the call.
     pub fn enter_short_read(&mut self, limits: &SqlLimits, stamp: &Stamp) {
-        self.enter_guest(limits, stamp, None);
+        self.enter_guest(limits, stamp);
         self.policy.set_mode(Mode::Read);
         self.effects().begin(0);
     }
@@ -572,7 +581,7 @@ impl Database {
         self.policy.set_mode(Mode::Host);
         let end = |call: CallState| {
             let left = u64::try_from(call.steps_left).unwrap_or(0);
-            CallEnd { sql_steps: call.limits.sql_steps.saturating_sub(left), restart_reach: call.wants_restart }
+            CallEnd { sql_steps: call.limits.sql_steps.saturating_sub(left) }
         };
         self.call.take().map(end).unwrap_or_default()
     }

@@ -33,12 +33,16 @@ use rusqlite::{Connection, hooks::PreUpdateCase, types::ValueRef};
 use telegraft_ports::cause::{BadOutput, LongKey};
 
 use crate::{
-    cost::{keys::Keys, offsets},
+    cost::{
+        keys::{KeyCheck, Keys},
+        offsets,
+    },
     errors::is_guest_error,
     journal::{Journal, JournalScope, TableEvent, TableEventKind},
     marks::{ChangeMarks, Mark},
     names::quote,
     outputs::{Output, Outputs},
+    vdbe::new_keys::RowChange,
 };
 
 /// Bytes of row changes that are buffered before they are hashed.
@@ -69,8 +73,6 @@ pub struct Effects {
 
 /// An entry's effects at one moment.
 pub(crate) struct EffectsSavepoint {
-    /// Number of row changes so far, including undone ones. Equal numbers mean that nothing changed in between.
-    pub rows_seen: u64,
     /// Logical bytes that the entry has added to the data.
     growth_bytes: i64,
     tables: Option<BTreeMap<String, TableChanges>>,
@@ -78,6 +80,12 @@ pub(crate) struct EffectsSavepoint {
     listed: usize,
     /// Number of rows in the journal.
     journal_rows: usize,
+}
+
+/// An entry's encoded changes at one moment.
+pub(crate) struct DigestSavepoint {
+    buffer: Vec<u8>,
+    overflow: Option<Box<blake3::Hasher>>,
 }
 
 /// The cost of a row change in addition to the statement's own steps.
@@ -96,8 +104,6 @@ struct Recorder {
     recording: bool,
     /// Whether recording is turned off permanently.
     is_disabled: bool,
-    /// Number of row changes that the hook has ever seen.
-    rows_seen: u64,
     /// Counts by table; `None` unless they were requested.
     tables: Option<BTreeMap<String, TableChanges>>,
     /// The marks of all changed rows, also of the host's; `None` unless they were requested.
@@ -121,8 +127,10 @@ struct EntryEffects {
     has_ddl: bool,
     /// Tables whose rows are not counted by the hook, but measured before and after DDL.
     measured_tables: Vec<String>,
-    /// While a writing statement runs, the keys of the schema, and whether a row's keys may be too long.
-    keys: Option<(Arc<Keys>, bool)>,
+    /// While a writing statement runs, the keys of the schema.
+    keys: Option<Arc<Keys>>,
+    /// Set while a statement runs whose reach does not bound its keys.
+    key_check: Option<KeyCheck>,
     /// The key because of which a row of the statement could not be written.
     long_key: Option<LongKey>,
     /// Offsets of written rows that are not recorded in the database yet, by table.
@@ -154,7 +162,7 @@ impl Effects {
         self.replace_entry(|_| EntryEffects { growth_bytes_max: grown_max, ..EntryEffects::default() });
     }
 
-    /// Discards the effects of an entry that was undone. The entry may begin again.
+    /// Discards the effects of an entry that was undone. The entry may run again, as in an audit.
     pub fn forget(&self) {
         self.replace_entry(|old| EntryEffects {
             growth_bytes_max: old.growth_bytes_max,
@@ -336,7 +344,6 @@ impl Effects {
         let grown = recorder.entry.growth_bytes;
         let listed = recorder.entry.outputs.rows.len();
         EffectsSavepoint {
-            rows_seen: recorder.rows_seen,
             growth_bytes: grown,
             tables: recorder.tables.clone(),
             listed,
@@ -354,10 +361,23 @@ impl Effects {
         recorder.entry.journal.rows.truncate(before.journal_rows);
     }
 
-    /// Sets the keys of the rows that the next statement writes, and whether the hook must check their length because
-    /// nothing else bounds it.
-    pub(crate) fn set_keys(&self, keys: Option<(Arc<Keys>, bool)>) {
-        self.recorder().entry.keys = keys;
+    pub(crate) fn digest_savepoint(&self) -> DigestSavepoint {
+        let entry = &self.recorder().entry;
+        DigestSavepoint { buffer: entry.buffer.clone(), overflow: entry.overflow.clone() }
+    }
+
+    /// Takes the changes since `before` out of the digest.
+    pub(crate) fn restore_digest(&self, before: DigestSavepoint) {
+        let entry = &mut self.recorder().entry;
+        entry.buffer = before.buffer;
+        entry.overflow = before.overflow;
+    }
+
+    /// Sets the keys of the rows that the next statement writes, and their check if nothing else bounds their length.
+    pub(crate) fn set_keys(&self, keys: Option<Arc<Keys>>, check: Option<KeyCheck>) {
+        let entry = &mut self.recorder().entry;
+        entry.keys = keys;
+        entry.key_check = check;
     }
 
     /// Takes the key because of which a row could not be written; `None` if there was none.
@@ -377,21 +397,16 @@ impl Effects {
 
     /// Records a row change, and returns what it costs. Called by the pre-update hook, also for the host's own rows,
     /// which get marks but are not part of the digest.
-    pub(crate) fn record_change(&self, table: &str, case: &PreUpdateCase) -> RowCost {
+    pub(crate) fn record_change(&self, table: &str, case: &PreUpdateCase, change: &RowChange) -> RowCost {
         let mut recorder = self.recorder();
-        recorder.rows_seen += 1;
         if let Some(changed) = &mut recorder.changed {
             changed.record_change(table, case);
         }
-        if let Some((keys, true)) = &recorder.entry.keys
-            && recorder.entry.long_key.is_none()
+        if let EntryEffects { keys: Some(keys), key_check: Some(check), long_key: long_key @ None, .. } =
+            &mut recorder.entry
+            && let PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } = case
         {
-            recorder.entry.long_key = match case {
-                PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } => {
-                    keys.find_long_key(table, new.get_column_count(), |i| new.get_new_column_value(i))
-                }
-                PreUpdateCase::Delete(_) | PreUpdateCase::Unknown => None,
-            };
+            *long_key = check.find_long_key(keys, table, new, change);
         }
         if !recorder.recording {
             return RowCost::default();
@@ -402,7 +417,7 @@ impl Effects {
         }
         let columns = u64::try_from(column_count(case)).unwrap_or_default();
         let mut steps = bytes as u64 / BYTES_PER_STEP.unsigned_abs() + columns / COLUMNS_PER_STEP;
-        if let Some((keys, _)) = &recorder.entry.keys
+        if let Some(keys) = &recorder.entry.keys
             && keys.may_cost(bytes)
         {
             if let PreUpdateCase::Insert(new) | PreUpdateCase::Update { new_value_accessor: new, .. } = case {

@@ -4,7 +4,7 @@
 //! registers are [measured](crate::frames) too. A program is the same on every replica, as its steps are. Everything
 //! here decides results.
 
-use std::{collections::BTreeSet, ffi::c_int};
+use std::ffi::c_int;
 
 use telegraft_guest_text::LIFT;
 
@@ -65,8 +65,8 @@ impl FilledSet {
 
 /// The registers that a program fills, and those of them whose values a function builds.
 fn filled_sets(program: Program<'_>) -> [FilledSet; 2] {
-    let [mut values, mut built] = [program.registers; 2].map(FilledSet::new);
-    for instruction in program.instructions {
+    let [mut values, mut built] = [program.register_count(); 2].map(FilledSet::new);
+    for instruction in program.instructions() {
         let (first, count) = instruction.filled();
         values.fill(first, count);
         built.fill(first, instruction.builds().into());
@@ -93,14 +93,15 @@ pub(crate) fn document_bytes(reach: i32) -> i64 {
 
 /// What the cursors that a program opens for reading have for their columns, in bytes.
 pub(crate) fn column_bytes(program: Program<'_>) -> i64 {
-    let openings = program.instructions.iter().filter(|instruction| instruction.opcode == op::OPEN_READ);
-    openings.map(|opening| i64::from(opening.number().unwrap_or(0)) * COLUMN_BYTES).sum()
+    let openings = program.instructions().filter(|instruction| instruction.opcode == op::OPEN_READ);
+    openings.map(|opening| i64::from(opening.number()) * COLUMN_BYTES).sum()
 }
 
 impl Footprint {
     /// Measures a program, without those that it calls. It is the same before and after a run.
     pub(crate) fn of_program(program: Program<'_>) -> Self {
-        let Program { instructions, registers, cursors } = program;
+        let registers = program.register_count();
+        let cursors = program.cursor_count();
         let [values, built] = filled_sets(program);
         let mut read = FilledSet::new(cursors);
         let mut fixed =
@@ -108,7 +109,7 @@ impl Footprint {
         let mut widest_copy = 0;
         let mut calls = 0;
         let mut documents = 0;
-        for instruction in instructions {
+        for instruction in program.instructions() {
             let [p1, ..] = instruction.operands;
             calls += i64::from(instruction.builds());
             match instruction.opcode {
@@ -170,21 +171,12 @@ pub(crate) struct MemoryEstimate {
 impl MemoryEstimate {
     /// Measures a statement's program.
     pub(crate) fn of_statement(program: Program<'_>) -> Self {
-        let mut pending = vec![program];
-        let mut seen = BTreeSet::new();
-        let mut called = None::<Footprint>;
-        let mut loads_beyond_reach = false;
-        while let Some(caller) = pending.pop() {
-            let mut functions = caller.instructions.iter().filter_map(Instruction::function);
-            loads_beyond_reach |= functions.any(|(name, _)| name.to_bytes() == LIFT.as_bytes());
-            for callee in caller.instructions.iter().filter_map(Instruction::called) {
-                if seen.insert(callee.instructions.as_ptr()) {
-                    called = Some(called.unwrap_or_default().max(Footprint::of_program(callee)));
-                    pending.push(callee);
-                }
-            }
-        }
-        Self { own: Footprint::of_program(program), largest_subprogram: called, loads_beyond_reach, ..Self::default() }
+        let subprograms: Vec<_> = program.subprograms().collect();
+        let largest_subprogram = subprograms.iter().copied().map(Footprint::of_program).reduce(Footprint::max);
+        let instructions = subprograms.into_iter().chain([program]).flat_map(Program::instructions);
+        let mut functions = instructions.filter_map(Instruction::function);
+        let loads_beyond_reach = functions.any(|(name, _)| name.to_bytes() == LIFT.as_bytes());
+        Self { own: Footprint::of_program(program), largest_subprogram, loads_beyond_reach, ..Self::default() }
     }
 
     /// Whether it has enough values for [`MemoryEstimate::narrow`] to matter.

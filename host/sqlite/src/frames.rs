@@ -34,6 +34,7 @@ use std::{
 use rusqlite::{Connection, ffi};
 
 pub(crate) use self::measurement::{Measurement, MeasurementMethod, STEPS_PER_MEASUREMENT};
+use self::registers::Frame;
 use crate::{
     budget,
     footprint::Footprint,
@@ -123,7 +124,7 @@ impl<'m> Frames<'m> {
         }
         if let Some(measurement) = &mut count.measurement {
             // SAFETY: the statement runs and waits for this call, and the measurement has seen only this run.
-            unsafe { measurement.continue_in(&*count.statement.cast::<Vdbe>(), count.estimated_bytes) };
+            unsafe { measurement.continue_in(Vdbe::new(count.statement), count.estimated_bytes) };
         }
         count.update_budget()
     }
@@ -153,10 +154,10 @@ impl FrameCount {
     /// `statement` runs, and waits for this call.
     unsafe fn begin(&mut self, statement: *mut ffi::sqlite3_stmt) {
         // SAFETY: the caller ensures it.
-        let vdbe = unsafe { &*statement.cast::<Vdbe>() };
+        let vdbe = unsafe { Vdbe::new(statement) };
         let reach = self.reach;
         let estimate = || Footprint::of_program(vdbe.program()).bytes(reach);
-        let frame = vdbe.first_register().addr();
+        let frame = Frame::running_in(vdbe).address();
         if self.statement.is_null() {
             self.statement = statement;
             self.own_frame = frame;
@@ -184,7 +185,7 @@ impl FrameCount {
     /// # Safety
     ///
     /// `vdbe` is the guest's statement, which waits for this call.
-    unsafe fn load(&mut self, vdbe: &Vdbe, load: &Instruction) {
+    unsafe fn load(&mut self, vdbe: Vdbe<'_>, load: Instruction<'_>) {
         if let Some(measurement) = &mut self.measurement {
             // SAFETY: the caller ensures it, and the measurement has seen only this run.
             unsafe { measurement.allow_load(vdbe, load, self.estimated_bytes) };
@@ -198,7 +199,7 @@ unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *m
     // open.
     unsafe {
         let frames = &*frames.cast::<Frames<'_>>();
-        let vdbe = &*statement.cast::<Vdbe>();
+        let vdbe = Vdbe::new(statement.cast());
         let mut count = frames.count.borrow_mut();
         if let Some(load) = probes::reported_load(vdbe, text) {
             (frames.add_host_steps)(probes::STEPS_PER_PROBE);

@@ -38,7 +38,7 @@ fn length_at(lengths: &[i64], place: c_int) -> i64 {
 
 /// The first register that an instruction loads or fills, and the number of such registers. An instruction that has any
 /// never jumps.
-fn targets(instruction: &Instruction) -> (c_int, c_int) {
+fn targets(instruction: Instruction<'_>) -> (c_int, c_int) {
     let is_literal = matches!(instruction.opcode, op::INTEGER | op::BLOB | op::STRING | op::STRING8);
     if is_literal { (instruction.operands[1], 1) } else { instruction.filled() }
 }
@@ -46,7 +46,7 @@ fn targets(instruction: &Instruction) -> (c_int, c_int) {
 /// The length of the longest value that an instruction puts into the `nth` of its registers; `None` if no bound is
 /// known. `register` returns the length of the value in another register.
 fn written_length(
-    instruction: &Instruction,
+    instruction: Instruction<'_>,
     nth: c_int,
     register: impl Fn(c_int) -> i64,
     parameters: &[i64],
@@ -70,7 +70,7 @@ fn written_length(
 /// the other.
 fn stretch_starts(program: Program<'_>) -> BTreeSet<c_int> {
     let mut starts = BTreeSet::<c_int>::new();
-    for (address, instruction) in (0_i32..).zip(program.instructions).filter(|(_, one)| targets(one).1 == 0) {
+    for (address, instruction) in (0_i32..).zip(program.instructions()).filter(|(_, one)| targets(*one).1 == 0) {
         starts.insert(address + 1);
         starts.extend(instruction.jumps());
     }
@@ -85,9 +85,9 @@ fn stretch_starts(program: Program<'_>) -> BTreeSet<c_int> {
 pub(crate) fn of_registers(program: Program<'_>, parameters: &[i64]) -> Vec<i64> {
     let starts = stretch_starts(program);
     (0..PASSES).fold(Vec::new(), |previous_pass: Vec<i64>, _| {
-        let mut lengths = vec![NUMBER_BYTES; program.registers as usize + 1];
+        let mut lengths = vec![NUMBER_BYTES; program.register_count() as usize + 1];
         let mut in_stretch = BTreeMap::<c_int, i64>::new();
-        for (address, instruction) in (0..).zip(program.instructions) {
+        for (address, instruction) in (0..).zip(program.instructions()) {
             if starts.contains::<c_int>(&address) {
                 in_stretch.clear();
             }

@@ -10,7 +10,7 @@
 //! let mut database = Database::open_writer(path)?;
 //! database.begin()?;                                   // a transaction: always the host's
 //! database.host().execute_batch("…")?;                 // the host's own statements: anything goes
-//! database.enter_guest(&limits, &stamp, None);         // from here on the connection is the guest's
+//! database.enter_guest(&limits, &stamp);               // from here on the connection is the guest's
 //! database.query("SELECT …", &[Value::Integer(7)])?;   // refused, counted, recorded
 //! let end = database.leave_guest();                    // what they have cost
 //! database.effects();                                  // what they have changed
@@ -22,6 +22,8 @@
 //! | module | what it is |
 //! |---|---|
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
+//! | `rules` | where the accounting of earlier engines differs |
+//! | `internals` | the accessors of SQLite's private structures, in C |
 //! | `postponed` | the words of long texts, which enter their index after the statement |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; how SQLite allocates and frees memory |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
@@ -32,7 +34,7 @@
 //! | `anchored` | paths that SQLite must not resolve |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
-//! | `text_analysis` | what follows from the text of a statement, remembered for each schema |
+//! | `text_analysis`, `program_analysis` | what follows from the text and the program of a statement, remembered for each schema |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
 //! | `outputs` | the events, alarms and outgoing calls of a call, and its changes of watched tables |
@@ -77,6 +79,7 @@ mod frames;
 mod functions;
 mod heap;
 mod image;
+mod internals;
 mod journal;
 mod lengths;
 mod limits;
@@ -88,6 +91,8 @@ mod pace;
 mod pinned;
 mod policy;
 mod postponed;
+mod program_analysis;
+mod rules;
 mod settings;
 mod shared;
 mod space;
@@ -118,12 +123,14 @@ pub use errors::{REBUILD_ADVICE, SqlEnd, database_lost, fault, is_guest_error};
 pub use file_uses::FileUse;
 pub use heap::{keep_less_memory, return_free_memory, stop_counting_memory};
 pub use image::{CHUNK_BYTES, Image};
+pub use internals::check_library;
 pub use journal::{Journal, JournalScope, TableEvent, TableEventKind};
 pub use limits::SqlLimits;
 pub use marks::{EVERYTHING, Mark, mark_of_links};
 pub use names::quote;
 pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
 pub use pinned::{PinMarker, PinnedCommit, WalPosition};
+pub use rules::{MemoryRule, SqlRules};
 pub use settings::has_settings;
 pub use space::{SpaceDemand, SpaceGuard, SpaceLimit, TemporaryFilesGuard};
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
@@ -136,7 +143,7 @@ pub use wal::CHECKPOINT_BYTES;
 pub use watched::WatchedFile;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 10;
+pub const SETTINGS: u32 = 11;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]

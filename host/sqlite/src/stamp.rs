@@ -9,11 +9,7 @@
 //! that is applied again draws the same values. A read uses the entropy of the newest entry, like its context.
 
 use parking_lot::{Mutex, MutexGuard};
-use rusqlite::{
-    Connection, OpenFlags,
-    limits::Limit,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Connection, OpenFlags, limits::Limit, types::ValueRef};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -52,6 +48,12 @@ pub(crate) struct EntryState {
     private_connection: Option<Connection>,
 }
 
+/// The state of an entry's random stream.
+pub(crate) struct RandomStream {
+    block: u64,
+    rest: Vec<u8>,
+}
+
 impl EntrySource {
     /// Begins a guest's call.
     pub(crate) fn begin(&self, stamp: &Stamp) {
@@ -75,6 +77,18 @@ impl EntrySource {
     pub(crate) fn random_position(&self) -> (u64, usize) {
         let inner = self.lock();
         (inner.block, inner.rest.len())
+    }
+
+    pub(crate) fn random_stream(&self) -> RandomStream {
+        let inner = self.lock();
+        RandomStream { block: inner.block, rest: inner.rest.clone() }
+    }
+
+    /// Returns to an earlier state of this call's stream.
+    pub(crate) fn restore_random_stream(&self, stream: RandomStream) {
+        let mut inner = self.lock();
+        inner.block = stream.block;
+        inner.rest = stream.rest;
     }
 
     /// Locks the source, for functions that need it several times.
@@ -142,7 +156,7 @@ impl EntryState {
     pub(crate) fn compute(&mut self, sql: &str, arguments: &[ValueRef<'_>]) -> rusqlite::Result<FunctionResult> {
         let mut statement = self.connection()?.prepare_cached(sql)?;
         for (i, argument) in arguments.iter().enumerate() {
-            statement.raw_bind_parameter(i + 1, ToSqlOutput::Borrowed(*argument))?;
+            statement.raw_bind_parameter(i + 1, *argument)?;
         }
         let mut rows = statement.raw_query();
         let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;

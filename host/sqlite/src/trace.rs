@@ -136,7 +136,6 @@ fn error_text(end: &SqlEnd) -> String {
         SqlEnd::Guest(Constraint(why) | Invalid(why) | Denied(why) | TooLarge(why)) => why.clone(),
         SqlEnd::Ended(CallAbort::Rejected(rejection)) => rejection.message(),
         SqlEnd::Ended(CallAbort::Fault(fault)) => fault.to_string(),
-        SqlEnd::Ended(CallAbort::Again) => "the call must begin again".to_owned(),
     }
 }
 

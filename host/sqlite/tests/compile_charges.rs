@@ -50,7 +50,7 @@ impl World {
 
     /// Runs a statement. Returns the steps that the guest is charged.
     fn run(&mut self, sql: &str) -> Result<u64, StoreError> {
-        self.database.enter_guest(&LIMITS, &Stamp { time_us: 1, entropy: (1, 2) }, None);
+        self.database.enter_guest(&LIMITS, &Stamp { time_us: 1, entropy: (1, 2) });
         let params = (1..=9).filter(|i| sql.contains(&format!("?{i}")));
         let ran = self.database.query(sql, &params.map(|_| Value::Integer(1)).collect::<Vec<_>>());
         let steps = self.database.leave_guest().sql_steps;

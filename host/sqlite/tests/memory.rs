@@ -14,7 +14,8 @@ use proptest::{
 use rusqlite::{Row, Statement, ffi};
 use telegraft_ports::{CallAbort, Cancellation, Cause, Rejection};
 use telegraft_sqlite::{
-    Database, STATEMENT_BYTES_MAX, Sink, SqlEnd, SqlLimits, Stamp, Value, column, enable_memory_budgets,
+    Database, MemoryRule, STATEMENT_BYTES_MAX, Sink, SqlEnd, SqlLimits, SqlRules, Stamp, Value, column,
+    enable_memory_budgets,
 };
 
 const LIMITS: SqlLimits = SqlLimits {
@@ -106,7 +107,7 @@ fn a_sample_has_the_first_changes_of_a_table_that_is_changed_last() {
     writer.begin().unwrap();
     writer.effects().begin(i64::MAX);
     writer.effects().sample(["a", "b"].map(str::to_owned).into(), 2);
-    writer.enter_guest(&LIMITS, &Stamp::default(), None);
+    writer.enter_guest(&LIMITS, &Stamp::default());
     for table in ["a", "b"] {
         writer.execute(&format!("{} INSERT INTO {table} SELECT i FROM n", numbers(10_001)), &[]).unwrap();
     }
@@ -119,20 +120,20 @@ fn try_write(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd
     try_in_transaction(writer, bound, |writer| writer.execute(sql, &[]))
 }
 
-/// Like [`try_write`], for DDL that meets values of up to 128 KiB. DDL cannot begin again with a longer reach, so its
-/// call needs that reach from the start.
-fn try_write_with_long_reach(writer: &mut Database, bound: u32, sql: &str) -> Result<u64, SqlEnd> {
-    try_in_transaction(writer, bound, |writer| {
-        writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
-        writer.execute(sql, &[])
-    })
+fn use_memory_rule(writer: &mut Database, memory: MemoryRule) {
+    writer.set_rules(SqlRules { memory, ..SqlRules::CURRENT });
+}
+
+fn only_estimate_programs(writer: &mut Database, is_only_estimated: bool) {
+    use_memory_rule(writer, if is_only_estimated { MemoryRule::Estimated } else { MemoryRule::Measured });
 }
 
 fn try_in_transaction<T>(writer: &mut Database, bound: u32, write: impl FnOnce(&mut Database) -> T) -> T {
     writer.bound_statements(Some(bound));
+    writer.set_rules(SqlRules::CURRENT);
     writer.begin().expect("a transaction");
     writer.effects().begin(i64::MAX);
-    writer.enter_guest(&LIMITS, &Stamp::default(), Some(0));
+    writer.enter_guest(&LIMITS, &Stamp::default());
     let ended = write(writer);
     writer.leave_guest();
     writer.roll_back().expect("a rollback");
@@ -309,11 +310,7 @@ fn the_peak_of_an_admitted_write_is_within_its_bound() {
             "PRAGMA synchronous = OFF; {TABLES}; UPDATE t SET x = json_quote(substr(x, 1, {bytes})); {schema}"
         ));
         let mut run = |bound| {
-            if shape == 8 {
-                try_write_with_long_reach(&mut writer, bound, &sql)
-            } else {
-                try_write(&mut writer, bound, &sql)
-            }
+            if shape == 8 { try_write(&mut writer, bound, &sql) } else { try_write(&mut writer, bound, &sql) }
         };
         let (_, compiling) = with_peak(|| run(0));
         let (ended, peak) = with_peak(|| run(u32::MAX));
@@ -337,12 +334,7 @@ fn the_default_bound_ends_rows_without_tables_and_the_check_of_a_new_column() {
     let check = format!("ALTER TABLE t ADD COLUMN y CHECK ({} IS NOT NULL)", repeated(&call, 100, "+"));
     // The rows are measured, and end at the bound. The check is estimated, and ends before it begins.
     for (sql, peak_max) in [(holding(2, "x", 500, 8).1, STATEMENT_BYTES_MAX), (check, 16 << 20)] {
-        let (ended, peak) = with_peak(|| {
-            try_in_transaction(&mut writer, STATEMENT_BYTES_MAX, |writer| {
-                writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
-                writer.execute(&sql, &[])
-            })
-        });
+        let (ended, peak) = with_peak(|| try_write(&mut writer, STATEMENT_BYTES_MAX, &sql));
         assert!(is_over(&ended) && peak < peak_max, "{sql:.80}: {ended:?} at {peak}");
     }
 }
@@ -411,7 +403,7 @@ fn frames_count_the_same_whatever_the_connection_has_run_before() {
         assert!(warm == fresh && warm.0 == (bound < needed), "{bound}: {warm:?} and {fresh:?}");
     }
     let replayed = try_in_transaction(&mut warm, 1, |writer| {
-        writer.ignore_programs(true);
+        use_memory_rule(writer, MemoryRule::WithoutPrograms);
         writer.execute(&sql, &[])
     });
     assert_eq!(replayed.unwrap(), 1);
@@ -478,7 +470,7 @@ fn lookups(rows: u32) -> String {
 /// Runs a write with the default bound. Returns its steps, or `None` if it exceeds the bound.
 fn steps_within_bound(writer: &mut Database, is_only_estimated: bool, sql: &str) -> Option<u64> {
     try_in_transaction(writer, STATEMENT_BYTES_MAX, |writer| {
-        writer.only_estimate_programs(is_only_estimated);
+        only_estimate_programs(writer, is_only_estimated);
         let ended = writer.execute(sql, &[]);
         assert!(ended.is_ok() || is_over(&ended), "{sql:.80}: {ended:?}");
         ended.ok().map(|_| writer.leave_guest().sql_steps)
@@ -524,7 +516,6 @@ fn a_long_thread_with_a_text_index_is_deleted_whole() {
     let _turn = lock_tests();
     let (_folder, mut writer) = create_database(&format!("{TABLES}; {}; {ONE_LONG_ROW}", chain(990, 6)));
     let left = try_in_transaction(&mut writer, STATEMENT_BYTES_MAX, |writer| {
-        writer.enter_guest(&LIMITS, &Stamp::default(), Some(128 << 10));
         writer.execute("CREATE TEXT INDEX words ON chain (x)", &[])?;
         writer.execute("DELETE FROM chain WHERE id = 1", &[])?;
         writer.query("SELECT id FROM chain", &[])
@@ -616,7 +607,7 @@ fn a_cascade_of_short_values_counts_no_cursors_and_sorts_of_programs_that_have_e
 /// bound.
 fn assert_counted_by_its_peak(schema: &str, sql: &str) {
     let (_folder, mut writer) = create_database(&format!("PRAGMA synchronous = OFF; {TABLES}; {schema}"));
-    let mut run = |bound| try_write_with_long_reach(&mut writer, bound, sql);
+    let mut run = |bound| try_write(&mut writer, bound, sql);
     let (ended, peak) = with_peak(|| run(STATEMENT_BYTES_MAX));
     assert!(ended.is_ok(), "{sql:.80}: {ended:?}");
     let ended = run(4 * peak + STATEMENT_BYTES_MAX / 4);
@@ -770,7 +761,7 @@ fn columns_that_snippets_load_beyond_the_reach_count() {
     let mut run = |bound, is_only_estimated| {
         with_peak(|| {
             try_in_transaction(&mut writer, bound, |writer| {
-                writer.only_estimate_programs(is_only_estimated);
+                only_estimate_programs(writer, is_only_estimated);
                 writer.execute(&sql, &[])
             })
         })

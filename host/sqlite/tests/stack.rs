@@ -103,7 +103,7 @@ fn on_half_of_the_stack(test: impl FnOnce(&mut Database) + Send + 'static) {
 fn answers(database: &mut Database, statements: &[String]) -> usize {
     database.begin().unwrap();
     database.effects().begin(i64::MAX);
-    database.enter_guest(&LIMITS, &Stamp { time_us: 1, entropy: (1, 2) }, None);
+    database.enter_guest(&LIMITS, &Stamp { time_us: 1, entropy: (1, 2) });
     let mut answered = 0;
     for sql in statements {
         match database.query(sql, &[]) {

@@ -1,7 +1,7 @@
 //! What long texts cost in a text index, and that an index keeps its rules.
 
-use telegraft_ports::{CallAbort, Limits};
-use telegraft_sqlite::{Database, Rows, SqlEnd, Stamp, Value};
+use telegraft_ports::Limits;
+use telegraft_sqlite::{Database, Rows, SqlEnd, SqlRules, Stamp, Value};
 use tempfile::TempDir;
 
 const INDEX: &str = "CREATE TEXT INDEX i ON t (title, body)";
@@ -25,9 +25,9 @@ impl TicketDatabase {
 
     fn indexed(has_first_rules: bool) -> TicketDatabase {
         let mut desk = TicketDatabase::new();
-        desk.database.use_first_text_rules(has_first_rules);
+        desk.database.set_rules(SqlRules { has_first_text_rules: has_first_rules, ..SqlRules::CURRENT });
         desk.steps(INDEX, &[]);
-        desk.database.use_first_text_rules(false);
+        desk.database.set_rules(SqlRules::CURRENT);
         desk
     }
 
@@ -35,19 +35,13 @@ impl TicketDatabase {
     fn run(&mut self, sql: &str, texts: &[&str]) -> (Result<Rows, SqlEnd>, u64) {
         let params: Vec<_> = texts.iter().map(|text| Value::Text((*text).to_owned())).collect();
         let database = &mut self.database;
-        let mut reach = None;
-        loop {
-            database.begin().unwrap();
-            database.effects().begin(i64::MAX);
-            database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), reach);
-            let rows = database.query(sql, &params);
-            let end = database.leave_guest();
-            if matches!(rows, Err(SqlEnd::Ended(_))) { database.roll_back() } else { database.commit() }.unwrap();
-            if !matches!(rows, Err(SqlEnd::Ended(CallAbort::Again))) {
-                return (rows, end.sql_steps);
-            }
-            reach = end.restart_reach;
-        }
+        database.begin().unwrap();
+        database.effects().begin(i64::MAX);
+        database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default());
+        let rows = database.query(sql, &params);
+        let end = database.leave_guest();
+        if matches!(rows, Err(SqlEnd::Ended(_))) { database.roll_back() } else { database.commit() }.unwrap();
+        (rows, end.sql_steps)
     }
 
     fn steps(&mut self, sql: &str, texts: &[&str]) -> u64 {
@@ -142,7 +136,7 @@ fn a_search_does_not_pay_for_a_long_text_before_the_last_column() {
         WHERE id IN (SELECT id FROM text_search(i, 'printer') ORDER BY id LIMIT 20)";
     let read = |desk: &TicketDatabase, sql: &str| {
         let mut reader = Database::open_reader(&desk.folder.path().join("db")).unwrap();
-        reader.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), None);
+        reader.enter_guest(&Limits::DEFAULT.into(), &Stamp::default());
         reader.query(sql, &[]).unwrap();
         reader.leave_guest().sql_steps
     };
@@ -174,7 +168,7 @@ fn a_search_does_not_let_a_write_read_long_rows_without_end() {
     desk.steps("ALTER TABLE t ADD COLUMN created_at DEFAULT 1", &[]);
     let runs = |desk: &mut TicketDatabase| {
         desk.database.begin().unwrap();
-        desk.database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default(), None);
+        desk.database.enter_guest(&Limits::DEFAULT.into(), &Stamp::default());
         let runs = (0..4).take_while(|_| desk.database.query(BUSY, &[]).is_ok()).count();
         desk.database.leave_guest();
         desk.database.roll_back().unwrap();

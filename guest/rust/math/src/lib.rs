@@ -72,7 +72,7 @@ pub enum Formula {
     Rounding(fn(f64) -> f64),
     /// The logarithm of a positive number.
     Logarithm(fn(f64) -> f64),
-    /// The logarithm of a positive number to a base greater than 1.
+    /// The logarithm of a positive number to a positive base other than 1.
     LogarithmToBase,
 }
 
@@ -109,7 +109,7 @@ impl Formula {
             }
             Logarithm(f) => real(0)?.filter(|x| *x > 0.0).map(f),
             LogarithmToBase => {
-                let base = real(0)?.filter(|base| *base > 1.0).map(libm::log);
+                let base = real(0)?.filter(|base| *base > 0.0).map(libm::log).filter(|base| *base != 0.0);
                 base.zip(real(1)?.filter(|x| *x > 0.0)).map(|(base, x)| libm::log(x) / base)
             }
         };

@@ -66,7 +66,7 @@ impl Core {
         let run = |database: &mut Database| statement.run(database, batch.meta(), &batch.limits());
         let database = self.database_mut()?;
         let StatementResult { changed, sql_steps } =
-            if entry.allows_orphans { database.without_foreign_keys(run)? } else { run(database) }?;
+            if entry.allows_orphans { database.without_foreign_keys(run)? } else { run(database) };
         if let Some(started_at) = started_at {
             self.costs().add(batch.meta().applied, Cost { fuel: 0, sql_steps, time: started_at.elapsed() });
         }

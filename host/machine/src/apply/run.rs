@@ -11,7 +11,7 @@ use telegraft_proto::{
     route,
 };
 use telegraft_raft::Entry;
-use telegraft_sqlite::{STATEMENT_BYTES_MAX, fault};
+use telegraft_sqlite::{MemoryRule, SqlRules, fault};
 use telegraft_wasm::{GuestRequest, log_overflow};
 
 use super::{
@@ -326,13 +326,21 @@ impl Core {
         let is_first_bounded = is_first_bounded_engine(engine);
         let is_estimating = is_estimating_engine(engine);
         let is_current = engine == engine_name();
-        let counts_programs = is_estimating || is_current;
-        let database = self.database_mut()?;
-        database.bound_statements((counts_programs || is_first_bounded).then_some(STATEMENT_BYTES_MAX));
-        database.ignore_programs(!counts_programs);
-        database.only_estimate_programs(is_estimating);
-        database.use_first_text_rules(is_first_bounded);
-        database.hide_file_list(!is_current);
+        let memory = if is_current {
+            MemoryRule::Measured
+        } else if is_estimating {
+            MemoryRule::Estimated
+        } else if is_first_bounded {
+            MemoryRule::WithoutPrograms
+        } else {
+            MemoryRule::Unbounded
+        };
+        self.database_mut()?.set_rules(SqlRules {
+            memory,
+            has_first_text_rules: is_first_bounded,
+            has_file_list: is_current,
+            limits_rows_with_computed_keys: !is_current,
+        });
         Ok(())
     }
 

@@ -3,11 +3,7 @@
 //!
 //! Foreign keys must be off, and the table must have no triggers.
 
-use rusqlite::{
-    Connection, Row, Statement,
-    config::DbConfig,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Connection, Row, Statement, config::DbConfig, types::ValueRef};
 use telegraft_sqlite::{is_guest_error, is_without_rowid, quote};
 
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
@@ -207,7 +203,7 @@ pub(super) fn for_each_row(
 /// Binds the first values of `row` to the parameters of `statement`.
 fn bind(statement: &mut Statement<'_>, row: &Row<'_>) -> rusqlite::Result<()> {
     for column in 0..statement.parameter_count() {
-        statement.raw_bind_parameter(column + 1, ToSqlOutput::Borrowed(row.get_ref(column)?))?;
+        statement.raw_bind_parameter(column + 1, row.get_ref(column)?)?;
     }
     Ok(())
 }

@@ -372,7 +372,7 @@ impl<'a> MigrationComparison<'a> {
         };
         database.begin_long_trace(STATEMENTS_MAX);
         database.effects().begin(i64::MAX);
-        database.enter_guest(&limits.into(), &context.stamp(), None);
+        database.enter_guest(&limits.into(), &context.stamp());
         let (mut database, answer) = guest.ask(database, context, &GuestRequest::Init { from_schema });
         if let Err(CallAbort::Fault(fault)) = answer {
             return Err(fault);

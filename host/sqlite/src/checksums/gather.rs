@@ -1,7 +1,7 @@
 //! Joins the writes of a commit to the write-ahead log (WAL). SQLite makes two system calls for each page, which take
 //! about four times as long as writing many pages at once, and the machine applies nothing meanwhile.
 //!
-//! Gathering ends with the header of the commit's last frame. So the file has all bytes, and SQLite knows of each
+//! SQLite writes a frame's page first, and then the header that lies before it. Gathering ends with the header of the commit's last frame. So the file has all bytes, and SQLite knows of each
 //! error, before it syncs the commit or shows it to readers.
 //! (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
 
@@ -9,7 +9,7 @@ use std::{cell::Cell, ffi::c_int};
 
 use rusqlite::ffi::SQLITE_OK;
 
-use super::layer::{FRAME_HEAD_BYTES, PAGE_BYTES};
+use super::layer::{FRAME_BYTES, FRAME_HEAD_BYTES, PAGE_BYTES};
 
 /// Size from which the gathered bytes are written. SQLite's layer for Unix takes less than 128 KiB at a time.
 const WRITE_BYTES: usize = 64 << 10;
@@ -21,6 +21,9 @@ struct WriteBuffer {
     file_address: usize,
     bytes: Vec<u8>,
     offset: i64,
+    /// Whether the bytes end with a page whose header has only its room so far. No header follows if the page replaces
+    /// one that the same transaction has written.
+    lacks_last_header: bool,
 }
 
 thread_local! {
@@ -35,11 +38,54 @@ fn take_buffer() -> Option<WriteBuffer> {
 }
 
 impl WriteBuffer {
+    fn end(&self) -> i64 {
+        self.offset + self.bytes.len() as i64
+    }
+
     fn flush(&mut self, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
-        let code = if self.bytes.is_empty() { SQLITE_OK } else { to_file(&self.bytes, self.offset) };
+        let incomplete_bytes = if self.lacks_last_header { FRAME_BYTES } else { 0 };
+        let (frames, incomplete_frame) = self.bytes.split_at(self.bytes.len() - incomplete_bytes);
+        let mut code = if frames.is_empty() { SQLITE_OK } else { to_file(frames, self.offset) };
+        if code == SQLITE_OK && self.lacks_last_header {
+            code = to_file(&incomplete_frame[FRAME_HEAD_BYTES..], self.end() - PAGE_BYTES as i64);
+        }
         self.bytes.clear();
+        self.lacks_last_header = false;
         code
     }
+
+    /// Adds a page, after room for its header. Writes the earlier bytes first, unless the frame can follow them.
+    fn add_page(&mut self, page: &[u8], offset: i64, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
+        let frame_offset = offset - FRAME_HEAD_BYTES as i64;
+        if self.lacks_last_header || frame_offset != self.end() || self.bytes.len() >= WRITE_BYTES {
+            let code = self.flush(to_file);
+            if code != SQLITE_OK {
+                return code;
+            }
+            self.offset = frame_offset;
+        }
+        self.bytes.extend_from_slice(&[0; FRAME_HEAD_BYTES]);
+        self.bytes.extend_from_slice(page);
+        self.lacks_last_header = true;
+        SQLITE_OK
+    }
+
+    /// Whether these bytes are the header that the last page lacks.
+    fn awaits_header(&self, bytes: &[u8], offset: i64) -> bool {
+        self.lacks_last_header && bytes.len() == FRAME_HEAD_BYTES && offset == self.end() - FRAME_BYTES as i64
+    }
+
+    fn add_header(&mut self, header: &[u8]) {
+        let start = self.bytes.len() - FRAME_BYTES;
+        self.bytes[start..start + FRAME_HEAD_BYTES].copy_from_slice(header);
+        self.lacks_last_header = false;
+    }
+}
+
+/// Whether these bytes are the header of a commit's last frame. Only that has the database's size, in its second four
+/// bytes.
+fn is_commit_header(bytes: &[u8]) -> bool {
+    bytes.len() == FRAME_HEAD_BYTES && !matches!(bytes, [_, _, _, _, 0, 0, 0, 0, ..])
 }
 
 /// Gathers this thread's writes until it is dropped. The thread must do nothing but commit on one connection meanwhile.
@@ -74,23 +120,20 @@ pub(super) fn flush(file_address: usize, to_file: impl Fn(&[u8], i64) -> c_int) 
 pub(super) fn write(file_address: usize, bytes: &[u8], offset: i64, to_file: impl Fn(&[u8], i64) -> c_int) -> c_int {
     let Some(mut gathered) = take_buffer() else { return to_file(bytes, offset) };
     gathered.file_address = file_address;
-    if offset != gathered.offset + gathered.bytes.len() as i64 || gathered.bytes.len() >= WRITE_BYTES {
-        let code = gathered.flush(&to_file);
-        if code != SQLITE_OK {
-            return code;
-        }
-        gathered.offset = offset;
-    }
-    gathered.bytes.extend_from_slice(bytes);
-    let code = match bytes.len() {
-        // Only the header of a commit's last frame has the database's size, in its second four bytes. The buffer is not
-        // put back, so that frame's page goes straight to the file.
-        FRAME_HEAD_BYTES if !matches!(bytes, [_, _, _, _, 0, 0, 0, 0, ..]) => return gathered.flush(to_file),
-        FRAME_HEAD_BYTES | PAGE_BYTES => SQLITE_OK,
+    let code = if bytes.len() == PAGE_BYTES {
+        gathered.add_page(bytes, offset, to_file)
+    } else if gathered.awaits_header(bytes, offset) {
+        gathered.add_header(bytes);
+        if is_commit_header(bytes) { gathered.flush(to_file) } else { SQLITE_OK }
+    } else {
         // Such as the file's header, which is synced next.
-        _ => gathered.flush(to_file),
+        let code = gathered.flush(&to_file);
+        if code == SQLITE_OK { to_file(bytes, offset) } else { code }
     };
-    WRITE_BUFFER.set(Some(gathered));
+    // What follows the commit's last frame, such as padding up to a sync, goes straight to the file.
+    if code == SQLITE_OK && !is_commit_header(bytes) {
+        WRITE_BUFFER.set(Some(gathered));
+    }
     code
 }
 
@@ -110,21 +153,22 @@ mod tests {
             writes.borrow_mut().push((offset, bytes.len()));
             if writes.borrow().len() == failing { SQLITE_FULL } else { SQLITE_OK }
         };
-        let frames = (1..=40).flat_map(|frame| [vec![u8::from(frame == 40); FRAME_HEAD_BYTES], vec![7; PAGE_BYTES]]);
-        let mut offset = 0;
-        for bytes in std::iter::once(vec![1; 32]).chain(frames) {
-            let code = write(1, &bytes, offset, to_file);
+        let frames = (0..40).flat_map(|frame| {
+            let offset = 32 + frame * FRAME_BYTES;
+            [(vec![7; PAGE_BYTES], offset + FRAME_HEAD_BYTES), (vec![u8::from(frame == 39); FRAME_HEAD_BYTES], offset)]
+        });
+        for (bytes, offset) in std::iter::once((vec![1; 32], 0)).chain(frames) {
+            let code = write(1, &bytes, offset as i64, to_file);
             if code != SQLITE_OK {
                 return (code, writes.take());
             }
-            offset += bytes.len() as i64;
         }
         (SQLITE_OK, writes.take())
     }
 
     #[test]
     fn a_commit_takes_few_writes_and_fails_with_any_of_them() {
-        let writes = vec![(0, 32), (32, 65_920), (65_952, 65_920), (131_872, 28_864), (160_736, 4_096)];
+        let writes = vec![(0, 32), (32, 65_920), (65_952, 65_920), (131_872, 32_960)];
         for failing in 1..=writes.len() {
             assert_eq!(commit(failing), (SQLITE_FULL, writes[..failing].to_vec()));
         }

@@ -8,6 +8,7 @@ use rusqlite::ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_vfs};
 pub(super) const PAGE_BYTES: usize = 4_096;
 /// Bytes before the page in each frame of a write-ahead log.
 pub(super) const FRAME_HEAD_BYTES: usize = 24;
+pub(super) const FRAME_BYTES: usize = FRAME_HEAD_BYTES + PAGE_BYTES;
 
 pub(super) type Open =
     unsafe extern "C" fn(*mut sqlite3_vfs, sqlite3_filename, *mut sqlite3_file, c_int, *mut c_int) -> c_int;

@@ -19,14 +19,13 @@ use telegraft_ports::overdue;
 
 use super::{
     gather,
-    layer::{Damage, FRAME_HEAD_BYTES, PAGE_BYTES, layer_data},
+    layer::{Damage, FRAME_BYTES, FRAME_HEAD_BYTES, PAGE_BYTES, layer_data},
     quota,
 };
 use crate::{space::WalFrame, watched::WatchedFile};
 
 /// Bytes before the first frame.
 const WAL_HEADER_BYTES: usize = 32;
-const FRAME_BYTES: usize = FRAME_HEAD_BYTES + PAGE_BYTES;
 
 /// The checksums of one WAL file, which all connections to that file share.
 pub(super) struct WalChecksums {
@@ -188,7 +187,7 @@ unsafe extern "C" fn write(
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
         let sums = &*layer_data::<Arc<WalChecksums>>(file);
-        // A header is written before its page, so a commit that is refused here leaves no valid commit frame.
+        // A frame is not valid without its header, so a commit that is refused here leaves no commit frame.
         if let Some(frame) = frame_of_header(bytes, offset)
             && sums.database.upgrade().is_some_and(|database| !database.room().admits_frame(&frame))
         {

@@ -2,19 +2,24 @@
 //! one step of SQLite's virtual machine. So keys have a maximum length, however long the other columns' values are.
 //!
 //! A statement whose reach ([`super::reach`]) is no larger cannot make a longer key, because SQLite bounds the record
-//! that contains the key. For a statement with a larger reach, the pre-update hook checks the keys of each row. If the
-//! hook cannot compute a key, because the index is on an expression or on a virtual column, such a statement is
-//! refused.
+//! that contains the key. For a statement with a larger reach, the pre-update hook checks the keys of each row. Most
+//! keys follow from the row's columns. Those of a partial index, and of an index on an expression or on a virtual column,
+//! are [read from the statement](crate::vdbe::new_keys).
 
 use std::collections::BTreeMap;
 
-use rusqlite::{Connection, types::ValueRef};
+use rusqlite::{Connection, hooks::PreUpdateNewValueAccessor, types::ValueRef};
 use telegraft_ports::cause::LongKey;
 
-use crate::tables::is_without_rowid;
+use crate::{
+    rules::SqlRules,
+    tables::is_without_rowid,
+    vdbe::new_keys::{KeyReader, NUMBER_BYTES, NewKey, RowChange},
+};
 
 /// Maximum length of a key, in bytes. One of the reaches. Decides results.
 pub const KEY_BYTES_MAX: i32 = 8 << 10;
+const BYTES_MAX: usize = KEY_BYTES_MAX.unsigned_abs() as usize;
 
 /// Bytes of a key that are compared for one step. A search compares the key with about ten others. Decides results.
 const KEY_BYTES_PER_STEP: u64 = 256;
@@ -35,8 +40,22 @@ struct Table {
     is_without_rowid: bool,
     /// Names of indexes whose keys cannot be computed from the row.
     opaque_indexes: Vec<String>,
-    /// Name and columns of each index.
-    indexes: Vec<(String, Vec<usize>)>,
+    /// The other indexes.
+    indexes: Vec<Index>,
+}
+
+/// An index on ordinary columns.
+#[derive(Debug)]
+struct Index {
+    name: String,
+    columns: Vec<i32>,
+    is_partial: bool,
+}
+
+impl Index {
+    fn key_bytes<'v>(&self, value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>) -> usize {
+        self.columns.iter().map(|column| value_bytes(value(*column))).sum()
+    }
 }
 
 impl Keys {
@@ -53,13 +72,13 @@ impl Keys {
             let has_virtual: bool = row.get(1)?;
             let mut table = Table { is_without_rowid: is_without_rowid(conn, &name)?, ..Table::default() };
             let mut statement = conn.prepare_cached(
-                "SELECT l.name, x.cid FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x \
+                "SELECT l.name, x.cid, l.partial FROM pragma_index_list(?1) AS l, pragma_index_xinfo(l.name) AS x \
                  WHERE x.key ORDER BY l.seq, x.seqno -- _telegraft_",
             )?;
             let mut columns = statement.query([&name])?;
             while let Some(row) = columns.next()? {
                 let index: String = row.get(0)?;
-                let column: i64 = row.get(1)?;
+                let column: i32 = row.get(1)?;
                 // SQLite reports -2 for an expression, and -1 for the row id. The hook's columns do not line up with
                 // these numbers in a table with a virtual column, so none of that table's keys are computed.
                 if has_virtual || column < -1 {
@@ -68,11 +87,13 @@ impl Keys {
                     }
                     continue;
                 }
-                if table.indexes.last().is_none_or(|(last, _)| *last != index) {
-                    table.indexes.push((index, Vec::new()));
+                if table.indexes.last().is_none_or(|last| last.name != index) {
+                    table.indexes.push(Index { name: index, columns: Vec::new(), is_partial: row.get(2)? });
                 }
-                if let (Some((_, columns)), Ok(column)) = (table.indexes.last_mut(), usize::try_from(column)) {
-                    columns.push(column);
+                if let Some(index) = table.indexes.last_mut()
+                    && column >= 0
+                {
+                    index.columns.push(column);
                 }
             }
             tables.insert(name, table);
@@ -94,56 +115,97 @@ impl Keys {
         value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
     ) -> u64 {
         let Some(table_keys) = self.tables.get(table) else { return 0 };
-        let key_bytes = |columns: &[usize]| {
-            columns
-                .iter()
-                .filter_map(|column| i32::try_from(*column).ok())
-                .map(|i| value_bytes(value(i)))
-                .sum::<usize>()
-        };
         // Keys that cannot be computed count as the longest allowed.
-        let opaque_bytes = table_keys.opaque_indexes.len() * usize::try_from(KEY_BYTES_MAX).unwrap_or_default();
-        let computed_bytes: usize = table_keys.indexes.iter().map(|(_, columns)| key_bytes(columns)).sum();
+        let opaque_bytes = table_keys.opaque_indexes.len() * BYTES_MAX;
+        let computed_bytes: usize = table_keys.indexes.iter().map(|index| index.key_bytes(&value)).sum();
         let row_bytes: usize =
             if table_keys.is_without_rowid { (0..columns).map(|i| value_bytes(value(i))).sum() } else { 0 };
         (opaque_bytes + computed_bytes + row_bytes) as u64 / KEY_BYTES_PER_STEP
     }
+}
+
+/// Checks the keys of the rows that one run of a statement writes.
+#[derive(Debug)]
+pub(crate) struct KeyCheck {
+    /// `None` under [`SqlRules::limits_rows_with_computed_keys`].
+    reader: Option<KeyReader>,
+}
+
+impl KeyCheck {
+    pub(crate) fn new(rules: SqlRules) -> KeyCheck {
+        KeyCheck { reader: (!rules.limits_rows_with_computed_keys).then(KeyReader::default) }
+    }
 
     /// The key because of which a row cannot be written; `None` if all its keys are short enough.
-    pub(crate) fn find_long_key<'v>(
-        &self,
+    pub(crate) fn find_long_key(
+        &mut self,
+        keys: &Keys,
         table: &str,
-        columns: i32,
-        value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
+        row: &PreUpdateNewValueAccessor,
+        change: &RowChange,
     ) -> Option<LongKey> {
-        let table_keys = self.tables.get(table)?;
-        let name = || table.to_owned();
-        let max = KEY_BYTES_MAX.unsigned_abs().into();
-        if let Some(index) = table_keys.opaque_indexes.first() {
-            return Some(LongKey::Computed { table: name(), index: index.clone(), max });
-        }
-        if table_keys.is_without_rowid {
-            let row: usize = (0..columns).map(|i| value_bytes(value(i))).sum();
-            return (!fits(row)).then(|| LongKey::Row { table: name(), bytes: row as u64, max });
-        }
-        table_keys.indexes.iter().find_map(|(index, key_columns)| {
-            let key: usize = key_columns
-                .iter()
-                .filter_map(|column| i32::try_from(*column).ok())
-                .map(|i| value_bytes(value(i)))
-                .sum();
-            (!fits(key)).then(|| LongKey::Index { index: index.clone(), table: name(), bytes: key as u64, max })
+        let table_keys = keys.tables.get(table)?;
+        let key = match &mut self.reader {
+            Some(reader) => table_keys.long_key(row, change, reader),
+            None => {
+                if let Some(index) = table_keys.opaque_indexes.first() {
+                    return Some(LongKey::Computed {
+                        table: table.to_owned(),
+                        index: index.clone(),
+                        max: BYTES_MAX as u64,
+                    });
+                }
+                table_keys.long_key_in_columns(row, table_keys.indexes.iter())
+            }
+        }?;
+        let table = table.to_owned();
+        let bytes = key.bytes as u64;
+        let max = BYTES_MAX as u64;
+        Some(if key.is_row {
+            LongKey::Row { table, bytes, max }
+        } else {
+            LongKey::Index { index: key.index, table, bytes, max }
         })
+    }
+}
+
+impl Table {
+    fn long_key(&self, row: &PreUpdateNewValueAccessor, change: &RowChange, reader: &mut KeyReader) -> Option<NewKey> {
+        let complete_indexes = self.indexes.iter().filter(|index| !index.is_partial);
+        if let Some(key) = self.long_key_in_columns(row, complete_indexes) {
+            return Some(key);
+        }
+        if self.opaque_indexes.is_empty() && !self.indexes.iter().any(|index| index.is_partial) {
+            return None;
+        }
+        // The columns have settled the other indexes. Their registers may have the key of a row that an upsert has only
+        // tried to insert.
+        reader.long_keys(change, BYTES_MAX).find(|key| {
+            let is_partial = |index: &Index| index.is_partial && index.name == key.index;
+            self.opaque_indexes.contains(&key.index) || self.indexes.iter().any(is_partial)
+        })
+    }
+
+    /// The row if it is a key that is too long, or else its first such key in these indexes.
+    fn long_key_in_columns<'i>(
+        &self,
+        row: &PreUpdateNewValueAccessor,
+        indexes: impl Iterator<Item = &'i Index>,
+    ) -> Option<NewKey> {
+        let value = |column| row.get_new_column_value(column);
+        if self.is_without_rowid {
+            let bytes = (0..row.get_column_count()).map(|column| value_bytes(value(column))).sum();
+            return (bytes > BYTES_MAX).then(|| NewKey { index: String::new(), is_row: true, bytes });
+        }
+        let mut keys = indexes.map(|index| (index, index.key_bytes(value)));
+        let (index, bytes) = keys.find(|(_, bytes)| *bytes > BYTES_MAX)?;
+        Some(NewKey { index: index.name.clone(), is_row: false, bytes })
     }
 }
 
 fn value_bytes(value: rusqlite::Result<ValueRef<'_>>) -> usize {
     match value {
         Ok(ValueRef::Text(bytes) | ValueRef::Blob(bytes)) => bytes.len(),
-        _ => 8,
+        _ => NUMBER_BYTES,
     }
-}
-
-fn fits(bytes: usize) -> bool {
-    usize::try_from(KEY_BYTES_MAX).is_ok_and(|max| bytes <= max)
 }

@@ -4,7 +4,7 @@
 //! steps alone says little about time. Statements therefore run within a **reach**: the length in bytes of the longest
 //! value that they can read, make or write. SQLite's own limit on the length of values enforces it. The smallest reach
 //! is 2 KiB, and a step costs one for each 2 KiB of reach. A statement begins with the smallest reach that its
-//! parameters and its text allow; if it meets a longer value, it is restarted with the next reach. All of this depends
+//! parameters and its text allow; if it meets a longer value, it is undone, and begins again with the next reach. All of this depends
 //! only on values, so it is the same on every replica.
 //!
 //! A reach also covers every literal in the schema: SQLite formats default values within the limit,

@@ -22,7 +22,7 @@ use std::{
 
 use super::{
     outline::{FrameRole, Outline},
-    registers::{Frame, Register},
+    registers::{Caller, Frame, Register},
 };
 use crate::{
     footprint::{DOCUMENTS_CACHED, MemoryEstimate, block_bytes, document_bytes},
@@ -170,7 +170,7 @@ impl Measurement {
     /// Whether the running program of the statement is the one that was outlined. SQLite compiles a statement again if
     /// it has expired, and the new program has no probes.
     pub(super) fn matches_program(&self, program: Program<'_>) -> bool {
-        self.own_outline.as_ref().is_none_or(|outline| outline.instruction_count == program.instructions.len())
+        self.own_outline.as_ref().is_none_or(|outline| outline.instruction_count == program.instruction_count())
     }
 
     /// Takes the load that a probe announces from the allowance. If too little is left, reads the frames and renews the
@@ -179,7 +179,7 @@ impl Measurement {
     /// # Safety
     ///
     /// As for [`Measurement::begin_frame`].
-    pub(super) unsafe fn allow_load(&mut self, vdbe: &Vdbe, load: &Instruction, estimated_bytes: i64) {
+    pub(super) unsafe fn allow_load(&mut self, vdbe: Vdbe<'_>, load: Instruction<'_>, estimated_bytes: i64) {
         // SAFETY: the caller ensures it.
         let load_bytes = unsafe { self.load_bytes(Frame::running_in(vdbe), load) };
         if load_bytes > self.unused_allowance_bytes {
@@ -196,16 +196,16 @@ impl Measurement {
     /// # Safety
     ///
     /// As for [`Measurement::begin_frame`].
-    unsafe fn load_bytes(&self, frame: Frame, load: &Instruction) -> i64 {
+    unsafe fn load_bytes(&self, frame: Frame, load: Instruction<'_>) -> i64 {
         let longest_bytes = block_bytes(self.reach.into(), load.builds());
         if load.opcode != op::COPY {
             return longest_bytes;
         }
         // One `Copy` may fill 2,000 registers, so it counts by the values that it copies.
-        let first_source = load.operands[0].unsigned_abs() as usize;
-        let source_count = load.filled().1.unsigned_abs() as usize;
+        let first_source = load.operands[0];
+        let numbers = first_source..first_source + load.filled().1;
         // SAFETY: the caller ensures it.
-        let sources = unsafe { frame.registers() }.iter().skip(first_source).take(source_count);
+        let sources = numbers.filter_map(|number| unsafe { frame.register(number) });
         sources.map(Register::copy_bytes).sum()
     }
 
@@ -215,14 +215,14 @@ impl Measurement {
     ///
     /// The statement runs, and waits for this call. All calls are for one run of it, and only the first call of this
     /// function is for the statement's own program.
-    pub(super) unsafe fn begin_frame(&mut self, vdbe: &Vdbe, estimated_bytes: i64) {
+    pub(super) unsafe fn begin_frame(&mut self, vdbe: Vdbe<'_>, estimated_bytes: i64) {
         let frame = Frame::running_in(vdbe);
         let is_own = self.stack.is_empty();
         if !is_own {
             // SAFETY: only the first frame is no subprogram's.
-            let (caller, document_bytes) = unsafe { (frame.caller(), frame.callers_document_bytes()) };
-            self.return_to(caller);
-            self.frames.entry(caller).and_modify(|tracked| tracked.document_bytes = document_bytes);
+            let caller = unsafe { Caller::of(vdbe) };
+            self.return_to(caller.address);
+            self.frames.entry(caller.address).and_modify(|tracked| tracked.document_bytes = caller.document_bytes);
         } else if self.own_outline.is_some() {
             // SAFETY: the first frame is the statement's own, and it begins now.
             unsafe { frame.forget_earlier_run() };
@@ -247,7 +247,7 @@ impl Measurement {
     /// # Safety
     ///
     /// As for [`Measurement::begin_frame`].
-    pub(super) unsafe fn continue_in(&mut self, vdbe: &Vdbe, estimated_bytes: i64) {
+    pub(super) unsafe fn continue_in(&mut self, vdbe: Vdbe<'_>, estimated_bytes: i64) {
         // The estimate grows only when a frame begins, and its caller then shows which frames have ended.
         if !self.is_needed {
             return;
@@ -297,7 +297,7 @@ impl Measurement {
                     MeasurementMethod::Sampling => Outline::without_probes(program, self.reach),
                     MeasurementMethod::Probes => Outline::with_probes(program, self.reach),
                 };
-                &*self.outlines.entry(program.instructions.as_ptr().addr()).or_insert_with(outline)
+                &*self.outlines.entry(program.address()).or_insert_with(outline)
             };
             let bytes_max = if is_own { self.reserve.own_bytes(self.reach) } else { outline.estimated_bytes };
             // SAFETY: the caller ensures it.

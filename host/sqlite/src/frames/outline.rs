@@ -53,11 +53,11 @@ impl Outline {
         for register in &outline.watched {
             register_bytes[register.number] = register.estimated_bytes;
         }
-        let loaded_by = |instruction: &Instruction| -> i64 {
+        let loaded_by = |instruction: Instruction<'_>| -> i64 {
             let (first, count) = instruction.filled();
             register_bytes.iter().skip(first.unsigned_abs() as usize).take(count.unsigned_abs() as usize).sum()
         };
-        let loaded_bytes: Vec<i64> = program.instructions.iter().map(loaded_by).collect();
+        let loaded_bytes: Vec<i64> = program.instructions().map(loaded_by).collect();
         outline.running_bytes += paths::heaviest_exit(program, &loaded_bytes);
         outline.step_bytes = loaded_bytes.into_iter().max().unwrap_or(0);
         outline
@@ -66,11 +66,11 @@ impl Outline {
     /// `length_max` returns the length of the longest value that a register can get.
     fn new(program: Program<'_>, reach: i32, length_max: impl Fn(usize) -> i64) -> Self {
         let footprint = Footprint::of_program(program);
-        let cursor_count = i64::from(program.cursors);
-        let sorts = program.instructions.iter().filter(|instruction| instruction.opcode == op::SORTER_OPEN);
+        let cursor_count = i64::from(program.cursor_count());
+        let sorts = program.instructions().filter(|instruction| instruction.opcode == op::SORTER_OPEN);
         let sort_bytes: i64 = sorts.map(|_| SHORT_BYTES_MAX).sum();
         let column_bytes = footprint::column_bytes(program);
-        let json_tables = program.instructions.iter().filter(|instruction| instruction.opcode == op::V_OPEN);
+        let json_tables = program.instructions().filter(|instruction| instruction.opcode == op::V_OPEN);
         let document_bytes: i64 = json_tables.map(|_| footprint::document_bytes(reach)).sum();
 
         // The estimate counts all cursors and sorts until the statement ends. Here they count only while they exist.
@@ -90,7 +90,7 @@ impl Outline {
             kept_bytes,
             running_bytes: column_bytes + sort_bytes + document_bytes,
             cursor_count,
-            instruction_count: program.instructions.len(),
+            instruction_count: program.instruction_count(),
             step_bytes: 0,
             estimated_bytes: footprint.bytes(reach),
         }
@@ -107,10 +107,10 @@ impl Outline {
     ///
     /// The frame's statement runs, and waits for this call.
     pub(super) unsafe fn bytes(&self, frame: Frame, role: FrameRole) -> i64 {
-        // SAFETY: the caller ensures it.
-        let registers = unsafe { frame.registers() };
         let value_bytes = |watched: &WatchedRegister| {
-            let held_bytes = registers.get(watched.number).and_then(|register| register.short_bytes(watched.is_built));
+            // SAFETY: the caller ensures it.
+            let register = watched.number.try_into().ok().and_then(|number| unsafe { frame.register(number) });
+            let held_bytes = register.and_then(|register| register.short_bytes(watched.is_built));
             held_bytes.unwrap_or(watched.estimated_bytes)
         };
         let kept_bytes = self.kept_bytes + self.watched.iter().map(value_bytes).sum::<i64>();

@@ -33,11 +33,11 @@ struct Graph {
 impl Graph {
     /// Builds the control-flow graph of a compiled statement, with a node for each instruction.
     fn of_program(program: Program<'_>) -> Self {
-        let instruction_count = program.instructions.len();
+        let instruction_count = program.instruction_count();
         let mut graph =
             Self { successors: vec![Vec::new(); instruction_count], instruction_count, junctions: BTreeMap::new() };
         let coroutines = coroutines(program);
-        for (address, instruction) in (0..).zip(program.instructions) {
+        for (address, instruction) in (0..).zip(program.instructions()) {
             let is_in_coroutine = coroutines
                 .get(&instruction.operands[0])
                 .is_some_and(|coroutine| (coroutine.start..=coroutine.end).contains(&address));
@@ -48,7 +48,7 @@ impl Graph {
 
     /// Adds the edges of an instruction. `is_in_coroutine` says whether it lies in the coroutine that its first operand
     /// names.
-    fn add(&mut self, address: c_int, instruction: &Instruction, is_in_coroutine: bool) {
+    fn add(&mut self, address: c_int, instruction: Instruction<'_>, is_in_coroutine: bool) {
         let [p1, p2, p3] = instruction.operands;
         let node = address.unsigned_abs() as usize;
         let next = address + 1;
@@ -150,7 +150,7 @@ struct Coroutine {
 /// The coroutines, by the registers that have their addresses.
 fn coroutines(program: Program<'_>) -> BTreeMap<c_int, Coroutine> {
     let mut coroutines = BTreeMap::<c_int, Coroutine>::new();
-    for (address, instruction) in (0..).zip(program.instructions) {
+    for (address, instruction) in (0..).zip(program.instructions()) {
         let [register, _, start] = instruction.operands;
         if instruction.opcode == op::INIT_COROUTINE {
             coroutines.entry(register).or_insert(Coroutine { start, end: start });
@@ -170,7 +170,7 @@ pub(super) fn heaviest_exit(program: Program<'_>, loaded_bytes: &[i64]) -> i64 {
     let Some(sorted) = graph.topological_order() else { return loaded_bytes.iter().sum() };
     // For each node, the most bytes that a path has loaded when it arrives there.
     let mut arriving_bytes: Vec<Option<i64>> = vec![None; graph.successors.len()];
-    for (address, instruction) in program.instructions.iter().enumerate() {
+    for (address, instruction) in program.instructions().enumerate() {
         if instruction.opcode == op::PROGRAM {
             // The second operand is where `RAISE(IGNORE)` continues.
             for returned_to in [address + 1, instruction.operands[1].unsigned_abs() as usize] {
@@ -184,7 +184,8 @@ pub(super) fn heaviest_exit(program: Program<'_>, loaded_bytes: &[i64]) -> i64 {
     for node in sorted {
         let Some(before) = arriving_bytes[node] else { continue };
         let after = before + loaded_bytes.get(node).unwrap_or(&0);
-        if program.instructions.get(node).is_some_and(|last| last.opcode == op::HALT) {
+        let instruction = node.try_into().ok().and_then(|address| program.instruction(address));
+        if instruction.is_some_and(|last| last.opcode == op::HALT) {
             most_bytes = most_bytes.max(after);
         }
         for successor in &graph.successors[node] {
@@ -207,8 +208,8 @@ mod tests {
         conn.execute_batch(schema).unwrap();
         let _statement = conn.prepare(sql).unwrap();
         let count = |program: Program<'_>| {
-            let called = program.instructions.iter().find_map(Instruction::called).unwrap();
-            let loads: Vec<i64> = called.instructions.iter().map(|one| (one.opcode == op::COLUMN).into()).collect();
+            let called = program.instructions().find_map(Instruction::called).unwrap();
+            let loads: Vec<i64> = called.instructions().map(|one| (one.opcode == op::COLUMN).into()).collect();
             heaviest_exit(called, &loads)
         };
         read_compiled(&conn, sql, count).unwrap()

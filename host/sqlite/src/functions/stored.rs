@@ -1,7 +1,6 @@
 //! Registers a function that must know whether its value is stored: in an index, or as a generated column. SQLite's own
 //! date functions ask the running instruction, so that they can refuse to read the clock there. No public interface
-//! tells that, so this file reads the same fields. Cargo.toml pins the version of SQLite that has them at these places,
-//! and a script checks it.
+//! tells that, so an [accessor](crate::internals) reads the same fields.
 
 #![allow(unsafe_code, reason = "rusqlite does not pass on the context of a call")]
 
@@ -16,20 +15,8 @@ use rusqlite::{Connection, Error as SqlError, ffi, types::ValueRef};
 use crate::{
     answer::{FunctionResult, sqlite_error},
     budget,
-    vdbe::Vdbe,
+    internals::sys,
 };
-
-/// The bits of an instruction's `p5` for the condition of a partial index, a generated column, and the expression of an
-/// index.
-const STORED_VALUE_FLAGS: u16 = 0x02 | 0x08 | 0x20;
-
-/// The beginning of `sqlite3_context`, in `vdbeInt.h`.
-#[repr(C)]
-struct ContextHead {
-    before: [*const c_void; 3],
-    program: *const Vdbe,
-    instruction: c_int,
-}
 
 /// Answers a call from its arguments, and from whether its value is stored.
 type Function = Box<dyn Fn(&[ValueRef<'_>], bool) -> rusqlite::Result<FunctionResult> + Send>;
@@ -62,7 +49,7 @@ unsafe extern "C" fn drop_function(data: *mut c_void) {
     drop(unsafe { Box::from_raw(data.cast::<Function>()) });
 }
 
-/// SQLite's entry point into a function from `register`. Passes it the arguments and the result of `is_stored`, and
+/// SQLite's entry point into a function from `register`. Passes it the arguments and whether its value is stored, and
 /// hands its answer to SQLite. A panic becomes an SQL error, since it must not unwind into C.
 unsafe extern "C" fn call(context: *mut ffi::sqlite3_context, count: c_int, values: *mut *mut ffi::sqlite3_value) {
     // SAFETY: SQLite passes the context of a function from `register`, and so many values, which live during this call.
@@ -70,23 +57,10 @@ unsafe extern "C" fn call(context: *mut ffi::sqlite3_context, count: c_int, valu
         let function = &*ffi::sqlite3_user_data(context).cast::<Function>();
         let answer = || {
             let values = (0..count.unsigned_abs() as usize).map(|at| value(*values.add(at)));
-            function(&values.collect::<Vec<_>>(), is_stored(context))
+            function(&values.collect::<Vec<_>>(), sys::telegraft_is_result_stored(context.cast()))
         };
         let answer = catch_unwind(AssertUnwindSafe(|| budget::without_refusing(answer)));
         set_result(context, answer.unwrap_or(Err(SqlError::UnwindingPanic)));
-    }
-}
-
-/// # Safety
-///
-/// `context` is that of a running call.
-unsafe fn is_stored(context: *const ffi::sqlite3_context) -> bool {
-    // SAFETY: the structures begin with these fields. A call has no program only while the planner estimates its value.
-    unsafe {
-        let ContextHead { program, instruction, .. } = *context.cast::<ContextHead>();
-        program.as_ref().is_none_or(|vdbe| {
-            vdbe.program().instructions[instruction.unsigned_abs() as usize].p5 & STORED_VALUE_FLAGS != 0
-        })
     }
 }
 
@@ -130,12 +104,14 @@ unsafe fn set_result(context: *mut ffi::sqlite3_context, answer: rusqlite::Resul
                 ffi::sqlite3_result_text64(context, text.as_ptr().cast(), length, ffi::SQLITE_TRANSIENT(), encoding);
             }
             Ok(_) => ffi::sqlite3_result_null(context),
-            Err(SqlError::SqliteFailure(error, None)) => ffi::sqlite3_result_error_code(context, error.extended_code),
+            Err(SqlError::SqliteFailure(error, None)) => {
+                ffi::sqlite3_result_error_code(context, error.extended_code.get())
+            }
             Err(error) => {
                 let message = CString::new(error.to_string()).unwrap_or_default();
                 ffi::sqlite3_result_error(context, message.as_ptr(), -1);
                 if let Some(error) = error.sqlite_error() {
-                    ffi::sqlite3_result_error_code(context, error.extended_code);
+                    ffi::sqlite3_result_error_code(context, error.extended_code.get());
                 }
             }
         }

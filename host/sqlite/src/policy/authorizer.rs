@@ -23,6 +23,7 @@ use crate::{
     functions,
     marks::FILES_TABLE,
     names::{is_reserved, reserved_name_refusal},
+    vdbe::new_keys::HookConnection,
 };
 
 /// SQLite's names for the schema table.
@@ -59,6 +60,13 @@ pub(crate) enum Mode {
     Select = 3,
 }
 
+/// Whether SQLite has tried to compile a statement while [that was refused](Policy::refuse_compiling).
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Compiling {
+    WasNotTried,
+    WasRefused,
+}
+
 /// A created object that SQLite does not compile before it is used.
 #[derive(Clone, Debug)]
 pub(crate) enum CreatedObject {
@@ -88,6 +96,9 @@ pub(crate) struct Policy {
     is_checking_keys: AtomicBool,
     /// Whether the running statement has the subquery that lists the files.
     lists_files: AtomicBool,
+    /// See [`Policy::refuse_compiling`].
+    refuses_compiling: AtomicBool,
+    has_refused_compiling: AtomicBool,
     /// Whether a row has the largest row id.
     has_rowid_max: AtomicBool,
     /// The state that this connection shares with SQL functions.
@@ -200,6 +211,18 @@ impl Policy {
         self.call.meter.raise_offset(offset);
     }
 
+    /// Sets whether SQLite may not compile a guest's statement, until [`Policy::allow_compiling`]. During a step, it
+    /// does so if the statement's program has expired.
+    pub(crate) fn refuse_compiling(&self, refuses: bool) {
+        self.refuses_compiling.store(refuses, Relaxed);
+        self.has_refused_compiling.store(false, Relaxed);
+    }
+
+    pub(crate) fn allow_compiling(&self) -> Compiling {
+        self.refuses_compiling.store(false, Relaxed);
+        if self.has_refused_compiling.load(Relaxed) { Compiling::WasRefused } else { Compiling::WasNotTried }
+    }
+
     /// Ends counting. Returns the steps that were charged in addition to VM steps.
     pub(crate) fn end_steps(&self) -> i64 {
         self.effects.record(false);
@@ -247,6 +270,10 @@ impl Policy {
         let mode = self.mode();
         if mode == Mode::Host {
             return Authorization::Allow;
+        }
+        if self.refuses_compiling.load(Relaxed) {
+            self.has_refused_compiling.store(true, Relaxed);
+            return Authorization::Deny;
         }
         if self.authorizer_calls.fetch_add(1, Relaxed) >= AUTHORIZER_CALLS_MAX {
             return self.deny(TOO_COMPLEX);
@@ -460,10 +487,14 @@ fn install_hooks(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<
         ticks::install(conn, &*policy);
     }
     let hook_policy = Arc::clone(&policy);
+    let hook_connection = HookConnection::new(conn);
     conn.preupdate_hook(Some(move |_action, _database: &str, table: &str, case: &PreUpdateCase| {
+        #[allow(unsafe_code, reason = "rusqlite does not pass on the statement that changes the row")]
+        // SAFETY: this is the connection's pre-update hook.
+        let change = unsafe { hook_connection.row_change() };
         // A hook cannot fail, but the budget remembers that it was exceeded.
         let _ = budget::without_refusing(|| {
-            let cost = hook_policy.effects.record_change(table, case);
+            let cost = hook_policy.effects.record_change(table, case, &change);
             hook_policy.call.meter.charge_afterward(cost.steps);
             hook_policy.call.meter.raise_offset(cost.offset);
             if hook_policy.call.postpones_words() {

@@ -19,5 +19,5 @@ mod authorizer;
 mod columns;
 mod ticks;
 
-pub(crate) use authorizer::{CreatedObject, Mode, Policy, TOO_COMPLEX, install, install_for_queries};
+pub(crate) use authorizer::{Compiling, CreatedObject, Mode, Policy, TOO_COMPLEX, install, install_for_queries};
 pub(crate) use columns::{SAME_NAMES_REFUSAL, has_random_names, tables_with_random_names};

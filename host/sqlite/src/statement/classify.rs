@@ -39,8 +39,7 @@ pub(super) fn classify(context: &StatementContext<'_>, error: SqlError) -> SqlEn
         }
         return context.steps_exceeded();
     }
-    // A writer is in autocommit mode only if SQLite has rolled back the whole transaction, as for `INSERT OR ROLLBACK`.
-    if context.writable && context.conn.is_autocommit() && is_guest_error(code) {
+    if context.has_lost_transaction() && is_guest_error(code) {
         return end_call(Cause::TransactionLost { sqlite: message });
     }
     SqlEnd::Guest(match code {

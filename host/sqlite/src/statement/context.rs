@@ -17,8 +17,9 @@ use crate::{
         offsets::{self, Offsets},
     },
     errors::{SqlEnd, end_call, fault, limit_reached},
-    footprint::MemoryEstimate,
     policy::{Mode, Policy, TOO_COMPLEX},
+    program_analysis::ProgramAnalysis,
+    rules::{MemoryRule, SqlRules},
     text_analysis::TextAnalysis,
     value::StoreError,
     vdbe::{Program, read_compiled},
@@ -30,6 +31,7 @@ pub(super) struct StatementContext<'d> {
     pub(super) policy: &'d Policy,
     pub(super) writable: bool,
     pub(super) bound: MemoryBound,
+    pub(super) rules: SqlRules,
     schema: &'d mut SchemaCache,
     pub(super) transaction: &'d mut Transaction,
     pub(super) call: &'d mut CallState,
@@ -42,18 +44,19 @@ impl<'d> StatementContext<'d> {
             return Err(SqlEnd::Ended(MachineFault::new("a guest's statement was run outside of its call").into()));
         };
         let task = if database.policy.mode() == Mode::Read { TaskKind::Read } else { TaskKind::Entry };
-        let programs = if task != TaskKind::Entry || database.transaction.ignores_programs {
-            ProgramAccounting::Ignored
-        } else if database.transaction.estimates_programs {
-            ProgramAccounting::Estimated
-        } else {
-            ProgramAccounting::Measured
+        let rules = database.rules;
+        let programs = match (task, rules.memory) {
+            (TaskKind::Entry, MemoryRule::Measured) => ProgramAccounting::Measured,
+            (TaskKind::Entry, MemoryRule::Estimated) => ProgramAccounting::Estimated,
+            _ => ProgramAccounting::Ignored,
         };
+        let bytes = if rules.memory == MemoryRule::Unbounded { None } else { database.statement_bytes_max };
         Ok(StatementContext {
             conn: &database.conn,
             policy: &database.policy,
             writable: database.writable,
-            bound: MemoryBound { bytes: database.statement_bytes_max, task, programs },
+            bound: MemoryBound { bytes, task, programs },
+            rules,
             schema: &mut database.schema,
             transaction: &mut database.transaction,
             call,
@@ -63,6 +66,11 @@ impl<'d> StatementContext<'d> {
     /// See [`Database::is_in_short_read`].
     pub(super) fn is_in_short_read(&self) -> bool {
         self.writable && self.policy.mode() == Mode::Read
+    }
+
+    /// Whether SQLite has rolled back the writer's whole transaction, as for `INSERT OR ROLLBACK`.
+    pub(super) fn has_lost_transaction(&self) -> bool {
+        self.writable && self.conn.is_autocommit()
     }
 
     /// SQL steps that the call may still use; negative if it has exceeded its limit.
@@ -105,7 +113,7 @@ impl<'d> StatementContext<'d> {
     pub(super) fn note_cached(&mut self, sql: &str, bytes: i32) {
         self.schema.compiled_bytes += u64::from(bytes.unsigned_abs());
         // The same text has another program without foreign keys.
-        self.schema.reserves.remove(sql.trim());
+        self.schema.programs.remove(sql.trim());
     }
 
     /// Notes that a compiled statement of so many bytes was taken out of the cache.
@@ -113,30 +121,26 @@ impl<'d> StatementContext<'d> {
         self.schema.compiled_bytes = self.schema.compiled_bytes.saturating_sub(bytes.unsigned_abs().into());
     }
 
-    /// What counts toward the memory bound before a statement runs. The statement must just have been prepared from
-    /// this text. The result is remembered if the statement `is_cached`.
-    pub(super) fn reserve(&mut self, sql: &str, is_cached: bool) -> Result<MemoryEstimate, SqlEnd> {
-        if !self.bound.counts_programs() {
-            return Ok(MemoryEstimate::default());
+    /// Analyzes the program of the statement that was just prepared from this text. The result is remembered if the
+    /// statement `is_cached`.
+    pub(super) fn analyze_program(&mut self, sql: &str, is_cached: bool) -> Result<ProgramAnalysis, SqlEnd> {
+        if is_cached && let Some(analysis) = self.schema.programs.get(sql.trim()) {
+            return Ok(*analysis);
         }
-        if is_cached && let Some(reserve) = self.schema.reserves.get(sql.trim()) {
-            return Ok(*reserve);
-        }
-        let reserve = self.read_program(sql, MemoryEstimate::of_statement)?;
+        let analysis = self.read_program(sql, ProgramAnalysis::of_statement)?;
         if is_cached {
-            let reserves = &mut self.schema.reserves;
-            if reserves.len() >= STATEMENTS_CACHED {
-                reserves.clear();
+            let programs = &mut self.schema.programs;
+            if programs.len() >= STATEMENTS_CACHED {
+                programs.clear();
             }
-            reserves.insert(sql.trim().to_owned(), reserve);
+            programs.insert(sql.trim().to_owned(), analysis);
         }
-        Ok(reserve)
+        Ok(analysis)
     }
 
     /// Reads the program of the statement that was just prepared from this text.
     pub(super) fn read_program<T>(&self, sql: &str, read: impl FnOnce(Program<'_>) -> T) -> Result<T, SqlEnd> {
-        let result = read_compiled(self.conn, sql, read);
-        result.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has no program").into()))
+        read_compiled(self.conn, sql, read).ok_or_else(missing_program)
     }
 
     /// Why a value or a row is too long.
@@ -286,6 +290,11 @@ impl<'d> StatementContext<'d> {
     pub(super) fn limit_values(&self, bytes: i32) -> LimitGuard<'d> {
         LimitGuard::new(self.conn, SqliteLimit::SQLITE_LIMIT_LENGTH, bytes, VALUE_BYTES_HOST)
     }
+}
+
+/// The fault for a compiled statement that its connection does not list.
+pub(super) fn missing_program() -> SqlEnd {
+    SqlEnd::Ended(MachineFault::new("a statement has no program").into())
 }
 
 /// Sets a limit of SQLite to the guest's value, and back to the host's on drop.

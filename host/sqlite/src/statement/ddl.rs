@@ -1,13 +1,15 @@
-//! Checks DDL statements, and measures by how much they make the data larger.
+//! Checks DDL statements, measures by how much they make the data larger, and lets them begin again.
 
 use telegraft_ports::Cause;
 
 use super::context::StatementContext;
 use crate::{
+    connection::UnspentSteps,
     cost::{compiling::ViewOrTrigger, keys::KEY_BYTES_MAX, pages},
-    effects::{TableSize, table_size},
+    effects::{DigestSavepoint, TableSize, table_size},
     errors::{SqlEnd, end_call, fault},
     policy,
+    stamp::RandomStream,
     table_events::TableOperation,
 };
 
@@ -20,6 +22,31 @@ const ALTERATION_PASSES: u64 = 3;
 
 /// More bytes than SQLite writes around a name or a definition that it searches or replaces.
 pub(super) const QUOTED_BYTES: usize = 512;
+
+/// The state of a call before DDL, to which it returns if that DDL meets a value that is longer than its reach.
+///
+/// A migration may need most of its steps for one statement, so the run that was undone costs nothing. That happens
+/// only a few times in a call, because all later DDL of the call begins with the longer reach.
+pub(super) struct DdlStart {
+    unspent: UnspentSteps,
+    digest: DigestSavepoint,
+    random: RandomStream,
+}
+
+impl DdlStart {
+    /// `unspent` are the call's steps from before the statement was compiled.
+    pub(super) fn capture(context: &StatementContext<'_>, unspent: UnspentSteps) -> DdlStart {
+        let digest = context.policy.effects().digest_savepoint();
+        DdlStart { unspent, digest, random: context.policy.call.entry.random_stream() }
+    }
+
+    pub(super) fn begin_again(self, context: &mut StatementContext<'_>, reach: i32) {
+        context.call.restore_steps(self.unspent);
+        context.call.ddl_reach = reach;
+        context.policy.effects().restore_digest(self.digest);
+        context.policy.call.entry.restore_random_stream(self.random);
+    }
+}
 
 /// The tables that a statement creates, drops or alters, measured before it runs.
 pub(super) struct DdlTableSizes {

@@ -40,16 +40,10 @@ impl FileListStatement {
 }
 
 impl Database {
-    /// Sets whether the list of files is refused like any other table of the host, for the next calls of the open
-    /// transaction. Only for entries of an engine that did so.
-    pub fn hide_file_list(&mut self, hides: bool) {
-        self.transaction.hides_file_list = hides;
-    }
-
     /// Writes out a statement that names the list of files. `None` for any other statement.
     pub(super) fn expand_file_list(&mut self, sql: &str) -> Result<Option<FileListStatement>, SqlEnd> {
         // Nearly all statements end here, after one pass over their bytes.
-        if refuse_text(sql).is_none() || self.transaction.hides_file_list || !may_use_file_list(sql) {
+        if refuse_text(sql).is_none() || !self.rules.has_file_list || !may_use_file_list(sql) {
             return Ok(None);
         }
         let deletion = deletion_as_query(sql);

@@ -1,6 +1,6 @@
 //! What the tools of authors ask about statements and databases. No call of a module on a host gets here.
 
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::ValueRef;
 use telegraft_guest_text::{Rewritten, rewrite};
 
 use super::{
@@ -74,7 +74,7 @@ impl Database {
                 Value::Text(text) => ValueRef::Text(text.as_bytes()),
                 Value::Blob(bytes) => ValueRef::Blob(bytes),
             };
-            statement.raw_bind_parameter(at + 1, ToSqlOutput::Borrowed(value)).map_err(invalid)?;
+            statement.raw_bind_parameter(at + 1, value).map_err(invalid)?;
         }
         let mut collected = RowCollector::new(limits);
         collected.begin(&statement);

@@ -2,9 +2,7 @@
 //!
 //! Steps are counted exactly: a statement's VM step counter is reset before it runs and read after it, and each step is
 //! weighted by the statement's reach ([`crate::cost::reach`]) and offset ([`crate::cost::offsets`]). If a statement
-//! meets a value that is longer than its reach, it begins again with the next one, as long as it has changed nothing.
-//! If it has changed rows, the whole call is restarted, once: then each statement that writes has a savepoint of its
-//! own.
+//! meets a value that is longer than its reach, it is undone, and begins again with the next one.
 //!
 //! The reach limits only a statement's run, not its compilation: SQLite reports that it is out of memory if a default
 //! value or a message exceeds the limit.
@@ -66,7 +64,7 @@ pub use self::rows::{Sink, column};
 use self::{
     bind::bind,
     context::StatementContext,
-    ddl::DdlTableSizes,
+    ddl::{DdlStart, DdlTableSizes},
     file_list::{FileListStatement, refuse_expanded_text},
     prepare::PreparedStatement,
     references::{ForeignKeysOffGuard, drops_without_keys},
@@ -76,7 +74,7 @@ use self::{
     weigh::choose_first_reach,
 };
 use crate::{
-    connection::{Database, SchemaSize},
+    connection::Database,
     cost::{compiling::text_steps, reach::REACH_MIN},
     errors::SqlEnd,
     policy::Mode,
@@ -220,6 +218,7 @@ impl Database {
     ) -> Result<ControlFlow<u64, i32>, SqlEnd> {
         let mut context = StatementContext::borrow_from(self)?;
         let schema = context.schema_size()?;
+        let unspent = context.call.unspent_steps();
         let mut compiled = PreparedStatement::new(&mut context, sql);
         // The authorizer has seen a DROP even if the compilation has failed, which it may have because of foreign keys
         // that refer to a table that was dropped earlier.
@@ -239,62 +238,53 @@ impl Database {
         } else {
             None
         };
+        let ddl_start = kind.ddl.then(|| DdlStart::capture(&context, unspent));
         let altered = context.policy.altered_table();
         prepared.check_names()?;
         let reach = choose_first_reach(&mut context, &mut prepared, sql, params, schema.longest_bytes, reach_min)?;
         let run_result = run(&mut context, prepared, sql, params, sink, reach)?;
         drop(keys_off);
+        if run_result.is_rolled_back {
+            // Whether SQLite has discarded the schema depends on where the transaction began, so reading it is always
+            // charged. DDL has paid for that already.
+            if !kind.ddl {
+                context.charge(schema.reading_cost());
+            }
+            self.restore_schema()?;
+        }
+
+        let mut context = StatementContext::borrow_from(self)?;
         match run_result.next_step {
-            NextStep::Done => {
-                let changed = decide_result(&mut context, kind, run_result.stepped, &run_result.before, resized);
-                if kind.ddl && changed.is_ok() {
-                    context.move_offsets(&context.policy.ddl_tables(), sql)?;
+            NextStep::Done => {}
+            NextStep::OverSteps => return Err(context.steps_exceeded()),
+            NextStep::Repeat(longer) => {
+                if let Some(ddl_start) = ddl_start {
+                    ddl_start.begin_again(&mut context, longer);
                 }
-                // A failed statement may leave rows behind (INSERT OR FAIL).
-                context.record_offsets()?;
-                let changed = changed?;
-                if kind.ddl {
-                    context.check_schema(schema)?;
-                    context.call.keys_unchecked |= without_keys;
-                    views_and_triggers::check(&mut context, schema, sql)?;
-                }
-                if let Some(table) = altered {
-                    self.check_generated(&table)?;
-                }
-                Ok(ControlFlow::Break(changed))
-            }
-            NextStep::OverSteps => Err(context.steps_exceeded()),
-            // The whole transaction was rolled back, so nothing can begin again.
-            NextStep::RollBack(_) | NextStep::CallAgain(_) if context.conn.is_autocommit() => {
-                decide_result(&mut context, kind, run_result.stepped, &run_result.before, resized)
-                    .map(ControlFlow::Break)
-            }
-            NextStep::RollBack(longer) => {
-                self.restore_schema(schema)?;
-                Ok(ControlFlow::Continue(longer))
-            }
-            NextStep::Undone => {
-                self.restore_schema(schema)?;
-                decide_result(
-                    &mut StatementContext::borrow_from(self)?,
-                    kind,
-                    run_result.stepped,
-                    &run_result.before,
-                    None,
-                )
-                .map(ControlFlow::Break)
-            }
-            NextStep::CallAgain(reach) => {
-                context.call.wants_restart = Some(reach.max(context.call.restart_reach.unwrap_or(REACH_MIN)));
-                Err(SqlEnd::Ended(CallAbort::Again))
+                return Ok(ControlFlow::Continue(longer));
             }
         }
+        let changed = decide_result(&mut context, kind, run_result.stepped, &run_result.before, resized);
+        if kind.ddl && changed.is_ok() {
+            context.move_offsets(&context.policy.ddl_tables(), sql)?;
+        }
+        // A failed statement may leave rows behind (INSERT OR FAIL).
+        context.record_offsets()?;
+        let changed = changed?;
+        if kind.ddl {
+            context.check_schema(schema)?;
+            context.call.keys_unchecked |= without_keys;
+            views_and_triggers::check(&mut context, schema, sql)?;
+        }
+        if let Some(table) = altered {
+            self.check_generated(&table)?;
+        }
+        Ok(ControlFlow::Break(changed))
     }
 
-    /// Makes the schema ready after a statement was rolled back. If the transaction had changed the schema, SQLite has
-    /// discarded it. Whether it had depends on where the transaction began, so reading the schema is always charged.
-    fn restore_schema(&mut self, schema: SchemaSize) -> Result<(), SqlEnd> {
-        StatementContext::borrow_from(self)?.charge(schema.reading_cost());
+    /// Makes the schema ready after a statement was rolled back to its savepoint. If the transaction had changed the
+    /// schema, SQLite has discarded it.
+    fn restore_schema(&mut self) -> Result<(), SqlEnd> {
         self.conn.flush_prepared_statement_cache();
         let policy = Arc::clone(&self.policy);
         policy.as_host(|| self.after_undo()).map_err(|fault| SqlEnd::Ended(fault.into()))

@@ -6,7 +6,7 @@ use telegraft_ports::Cause;
 
 use super::{
     classify::{classify, empty_statement_error},
-    context::StatementContext,
+    context::{StatementContext, missing_program},
     file_list::refuse_expanded_text,
 };
 use crate::{
@@ -16,6 +16,7 @@ use crate::{
     footprint::MemoryEstimate,
     policy,
     value::StoreError,
+    vdbe::require_statement_journal,
 };
 
 /// Why [`Database::select`](crate::Database::select) refuses a statement that writes.
@@ -27,12 +28,15 @@ const VIEWS_STEPS_MAX: i64 = 64 << 20;
 
 /// The kind of a statement.
 #[derive(Clone, Copy)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub(super) struct StatementKind {
     pub(super) read_only: bool,
     /// Whether it changes the schema.
     pub(super) ddl: bool,
     /// Whether it is CREATE INDEX.
     pub(super) makes_index: bool,
+    /// Whether it can fail and keep rows, because it or one of its triggers has the conflict clause FAIL.
+    pub(super) may_keep_rows: bool,
 }
 
 /// A compiled statement. On drop it returns to the cache if `is_cacheable` is set; otherwise it is discarded.
@@ -86,7 +90,8 @@ impl<'d> PreparedStatement<'d> {
         let ddl = context.policy.is_ddl();
         let is_idle = is_idle_write(&statement);
         let read_only = statement.readonly() && !is_idle;
-        let kind = StatementKind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
+        let makes_index = ddl && context.policy.makes_index();
+        let kind = StatementKind { read_only, ddl, makes_index, may_keep_rows: false };
         let (offset, searches) = context.offset(sql, &analysis)?;
         let mut prepared = PreparedStatement {
             statement: Some(statement),
@@ -116,11 +121,38 @@ impl<'d> PreparedStatement<'d> {
         // Do not cache DDL or a PRAGMA, because the authorizer must see them each time, nor a statement whose planning
         // must be charged each time. An idle write may have work to do the next time.
         prepared.is_cacheable = !ddl && !is_idle && !context.policy.checks_keys() && analysis.is_small && planning == 0;
-        if prepared.is_cacheable && prepared.statement().get_status(StatementStatus::Run) == 0 {
-            context.note_cached(sql, prepared.statement().get_status(StatementStatus::MemUsed));
+        if prepared.statement().get_status(StatementStatus::Run) == 0 {
+            prepared.require_journal(context, sql)?;
+            if prepared.is_cacheable {
+                context.note_cached(sql, prepared.statement().get_status(StatementStatus::MemUsed));
+            }
         }
-        prepared.reserve = context.reserve(sql, prepared.is_cacheable)?;
+        if context.bound.counts_programs() || !kind.read_only {
+            let analysis = context.analyze_program(sql, prepared.is_cacheable)?;
+            prepared.kind.may_keep_rows = analysis.may_keep_rows;
+            if context.bound.counts_programs() {
+                prepared.reserve = analysis.estimate;
+            }
+        }
         Ok(prepared)
+    }
+
+    /// Gives a write the statement journal with which SQLite undoes it after any error. Its program keeps that.
+    fn require_journal(&self, context: &StatementContext<'_>, sql: &str) -> Result<(), SqlEnd> {
+        if self.kind.read_only {
+            return Ok(());
+        }
+        require_statement_journal(context.conn, sql).ok_or_else(missing_program)
+    }
+
+    /// Replaces the program by a new one, which has neither parameters nor probes. That is not charged, because it
+    /// depends on the state of the cache.
+    pub(super) fn compile_again(&mut self, context: &StatementContext<'d>, sql: &str) -> Result<(), SqlEnd> {
+        self.statement.take().into_iter().for_each(CachedStatement::discard);
+        self.has_probes = false;
+        context.policy.begin_prepare();
+        self.statement = Some(context.conn.prepare_cached(sql).map_err(|error| classify(context, error))?);
+        self.require_journal(context, sql)
     }
 
     /// Keeps the statement out of the cache, so that its program may be changed. Returns whether it was compiled again
@@ -133,9 +165,7 @@ impl<'d> PreparedStatement<'d> {
             return Ok(false);
         }
         self.is_cacheable = false;
-        self.statement.take().into_iter().for_each(CachedStatement::discard);
-        context.policy.begin_prepare();
-        self.statement = Some(context.conn.prepare_cached(sql).map_err(|error| classify(context, error))?);
+        self.compile_again(context, sql)?;
         // The new statement is as large as the discarded one was when it was noted, before it had parameters.
         context.note_uncached(self.statement().get_status(StatementStatus::MemUsed));
         Ok(true)
@@ -209,6 +239,8 @@ impl Drop for PreparedStatement<'_> {
 
 #[cfg(test)]
 mod tests {
+    use rusqlite::config::DbConfig;
+
     use crate::{Database, SqlLimits, Stamp, Value};
 
     #[test]
@@ -220,7 +252,7 @@ mod tests {
         // With this bound, the long parameter makes the estimate large enough for probes.
         writer.bound_statements(Some(1 << 20));
         writer.begin().unwrap();
-        writer.enter_guest(&limits, &Stamp::default(), None);
+        writer.enter_guest(&limits, &Stamp::default());
         let mut cached_bytes_after = |parameter_bytes| {
             writer.execute("SELECT length(?1)", &[Value::Text("a".repeat(parameter_bytes))]).unwrap();
             writer.schema.compiled_bytes
@@ -228,5 +260,29 @@ mod tests {
         assert_eq!(cached_bytes_after(100_000), 0);
         assert!(cached_bytes_after(1) > 0);
         assert_eq!(cached_bytes_after(100_000), 0);
+    }
+
+    #[test]
+    fn a_write_whose_cached_program_has_expired_is_undone_and_charged_like_any_other() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Database::open_writer(&folder.path().join("a.db")).unwrap();
+        writer.host().execute_batch("CREATE TABLE t(v)").unwrap();
+        let limits =
+            SqlLimits { sql_steps: 1 << 20, rows: 1, result_bytes: 1 << 20, value_bytes: 1 << 20, database_bytes: 0 };
+        writer.begin().unwrap();
+        writer.effects().begin(i64::MAX);
+        let steps = [false, false, true].map(|expires| {
+            if expires {
+                // SQLite expires all programs when a flag of the connection changes.
+                writer.host().set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, false).unwrap();
+                writer.host().set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true).unwrap();
+            }
+            writer.enter_guest(&limits, &Stamp::default());
+            let changed = writer.execute("INSERT INTO t VALUES (hex(zeroblob(?1)))", &[Value::Integer(5_000)]);
+            assert_eq!(changed.unwrap(), 1);
+            writer.leave_guest().sql_steps
+        });
+        assert_eq!(steps, [steps[0]; 3]);
+        assert_eq!(writer.host().query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(3));
     }
 }

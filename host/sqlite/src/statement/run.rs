@@ -1,11 +1,19 @@
-//! Runs a prepared statement: again with a longer reach if it meets a longer value, and within a savepoint of its own
-//! if its call was restarted.
-
-use std::ops::ControlFlow;
+//! Runs a prepared statement, and again with a longer reach if it meets a longer value.
+//!
+//! A run never begins on top of a partial one. Each statement that writes has a statement journal, from which SQLite
+//! undoes a run that fails. Three kinds of statements need more than that, and get a savepoint too:
+//!
+//! | statement | why the journal is not enough |
+//! |---|---|
+//! | DDL | SQLite's copy of the schema in memory may have changed. |
+//! | a write with RETURNING | SQLite releases the journal at the first row, but the guest may be unable to take that row. |
+//! | a write with the conflict clause FAIL | SQLite keeps its rows, but it may have to run again for the name of its constraint. |
 
 use rusqlite::{Error as SqlError, ErrorCode, Statement, StatementStatus};
+use telegraft_ports::MachineFault;
 
 use super::{
+    bind::bind,
     context::StatementContext,
     prepare::{PreparedStatement, StatementKind},
     rows::Sink,
@@ -14,35 +22,39 @@ use super::{
 use crate::{
     budget::{self, ExceededLimit},
     cost::{
-        keys::KEY_BYTES_MAX,
+        keys::{KEY_BYTES_MAX, KeyCheck},
         meter::STEPS_PER_TICK,
-        reach::{self, REACH_MIN},
+        reach,
     },
     effects::EffectsSavepoint,
     errors::{SqlEnd, fault},
     frames::{Frames, Measurement, MeasurementMethod},
+    policy::Compiling,
     value::Value,
 };
 
 /// SQLite's message for a violated constraint whose text is longer than the reach.
 const CONSTRAINT_UNNAMED: &str = "constraint failed";
 
+const BEGIN_SAVEPOINT: &str = "SAVEPOINT _telegraft_statement";
+const ROLL_BACK_TO_SAVEPOINT: &str = "ROLLBACK TO _telegraft_statement";
+const RELEASE_SAVEPOINT: &str = "RELEASE _telegraft_statement";
+
 /// What must follow a run of the statement.
+#[derive(Clone, Copy)]
 pub(super) enum NextStep {
     Done,
     /// The call has exceeded its step limit before the statement had the reach that it needs.
     OverSteps,
-    /// The statement was rolled back, and must begin again with this reach.
-    RollBack(i32),
-    /// The whole call must be restarted, with this `restart_reach`.
-    CallAgain(i32),
-    /// The statement was rolled back, because the guest does not get its result.
-    Undone,
+    /// The statement must begin again with this reach.
+    Repeat(i32),
 }
 
 /// The result of running a statement.
 pub(super) struct RunResult {
     pub(super) next_step: NextStep,
+    /// Whether the statement was rolled back to its savepoint, after which SQLite may have discarded the schema.
+    pub(super) is_rolled_back: bool,
     pub(super) stepped: StepResult,
     pub(super) before: StateBeforeRun,
 }
@@ -53,11 +65,13 @@ pub(super) struct StepResult {
     pub(super) sink_result: Result<(), SqlEnd>,
     /// SQLite's error, if there was one.
     pub(super) error: Option<SqlError>,
+    /// Whether SQLite has returned a row.
+    has_rows: bool,
     /// Set if it has needed too much memory. Then nothing else counts.
     pub(super) exceeded: Option<ExceededLimit>,
 }
 
-/// The state when the statement began.
+/// The state when a run began.
 pub(super) struct StateBeforeRun {
     /// Number of row changes on the connection.
     pub(super) changes: u64,
@@ -88,62 +102,86 @@ pub(super) fn run<'d>(
     mut reach: i32,
 ) -> Result<RunResult, SqlEnd> {
     let kind = prepared.kind;
-    // In a restarted call, each statement that writes gets a savepoint, so that the call never has to restart for it
-    // again.
-    let has_savepoint = context.call.restart_reach.is_some() && !kind.read_only && !kind.ddl;
+    let has_savepoint = !kind.read_only && (kind.ddl || kind.may_keep_rows || prepared.statement().column_count() > 0);
     if has_savepoint {
-        savepoint(context, "SAVEPOINT")?;
+        run_as_host(context, BEGIN_SAVEPOINT)?;
     }
-    let before = StateBeforeRun::capture(context);
-    // The names in a message may be longer than in the definition, where the table's stands only once.
-    let message_bytes = context.schema_size()?.longest_bytes.saturating_mul(2);
-    let message_reach = reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX));
-    let rules = RetryRules { kind, has_savepoint, message_reach };
-    let (stepped, then) = loop {
-        let memory_reach = memory_reach(context, &prepared, reach);
-        let measurement = measurement(context, &mut prepared, sql, params, memory_reach)?;
-        let stepped = step(context, &mut prepared, sink, reach, memory_reach, measurement)?;
-        match decide_next_step(context, rules, reach, &before, &stepped) {
-            ControlFlow::Continue(longer) => reach = longer,
-            ControlFlow::Break(then) => break (stepped, then),
+    let mut result = loop {
+        let before = StateBeforeRun::capture(context);
+        let stepped = step_with_journal(context, &mut prepared, sql, params, sink, reach)?;
+        let next_step = decide_next_step(context, kind, reach, &stepped)?;
+        let is_rolled_back = has_savepoint && needs_savepoint(kind, next_step, &stepped);
+        match next_step {
+            NextStep::Repeat(longer) if !is_rolled_back => {
+                context.policy.effects().roll_back_to(&before.effects);
+                reach = longer;
+            }
+            _ => break RunResult { next_step, is_rolled_back, stepped, before },
         }
     };
     drop(prepared);
     if kind.ddl {
         context.forget_schema();
     }
-    if has_savepoint && !context.conn.is_autocommit() {
-        if matches!(then, NextStep::RollBack(_) | NextStep::Undone) {
-            savepoint(context, "ROLLBACK TO")?;
-            context.policy.effects().roll_back_to(&before.effects);
+    if context.has_lost_transaction() {
+        result.is_rolled_back = false;
+    } else if has_savepoint {
+        if result.is_rolled_back {
+            run_as_host(context, ROLL_BACK_TO_SAVEPOINT)?;
+            context.policy.effects().roll_back_to(&result.before.effects);
         }
-        savepoint(context, "RELEASE")?;
+        run_as_host(context, RELEASE_SAVEPOINT)?;
     }
-    Ok(RunResult { next_step: then, stepped, before })
+    Ok(result)
 }
 
-/// Steps through the statement once, and charges it.
-fn step(
-    context: &mut StatementContext<'_>,
-    prepared: &mut PreparedStatement<'_>,
+/// Steps through the statement once. If SQLite finds that a write's program has expired, it would compile another one,
+/// without a statement journal. The policy refuses that before anything has changed, and the host compiles it instead.
+fn step_with_journal<'d>(
+    context: &mut StatementContext<'d>,
+    prepared: &mut PreparedStatement<'d>,
+    sql: &str,
+    params: &[Value],
     sink: &mut impl Sink,
     reach: i32,
-    memory_reach: i32,
-    measurement: Option<Measurement>,
 ) -> Result<StepResult, SqlEnd> {
+    if let Some(stepped) = step(context, prepared, sql, params, sink, reach)? {
+        return Ok(stepped);
+    }
+    prepared.compile_again(context, sql)?;
+    bind(context, prepared, params)?;
+    let stepped = step(context, prepared, sql, params, sink, reach)?;
+    stepped.ok_or_else(|| SqlEnd::Ended(MachineFault::new("a statement has expired as soon as it was compiled").into()))
+}
+
+/// Steps through the statement once, and charges it. Returns `None`, and charges nothing, if it is a write whose
+/// program has expired.
+fn step<'d>(
+    context: &mut StatementContext<'d>,
+    prepared: &mut PreparedStatement<'d>,
+    sql: &str,
+    params: &[Value],
+    sink: &mut impl Sink,
+    reach: i32,
+) -> Result<Option<StepResult>, SqlEnd> {
     let kind = prepared.kind;
+    let memory_reach = memory_reach(context, prepared, reach);
+    let measurement = measurement(context, prepared, sql, params, memory_reach)?;
     let is_sampled = measurement.as_ref().map(Measurement::method) == Some(MeasurementMethod::Sampling);
     let meter = &context.policy.call.meter;
     let add_host_steps = |steps| meter.add_host_steps(steps);
     let frames = Frames::new(memory_reach, prepared.reserve.bytes(memory_reach), measurement, &add_host_steps);
     let reserved = frames.counted_bytes();
     if !context.bound.admits(reserved) {
-        return Ok(StepResult { sink_result: Ok(()), error: None, exceeded: Some(ExceededLimit::Bound) });
+        let exceeded = Some(ExceededLimit::Bound);
+        return Ok(Some(StepResult { sink_result: Ok(()), error: None, has_rows: false, exceeded }));
     }
     // DDL writes no row into an existing index: a table that it creates from a query has none.
-    if !kind.read_only && !kind.ddl {
+    let changes_rows = !kind.read_only && !kind.ddl;
+    if changes_rows {
         let keys = context.keys()?;
-        context.policy.effects().set_keys(Some((keys, reach > KEY_BYTES_MAX)));
+        let check = (reach > KEY_BYTES_MAX).then(|| KeyCheck::new(context.rules));
+        context.policy.effects().set_keys(Some(keys), check);
     }
     let offset = prepared.offset;
     let allowance = if prepared.searches { context.allowance() } else { 0 };
@@ -155,6 +193,7 @@ fn step(
     let limit = context.limit_values(reach);
     context.policy.begin_steps(context.steps_left(), reach, offset);
     meter.set_allowance(allowance);
+    context.policy.refuse_compiling(changes_rows);
     let (stepped, exceeded) = budget::run_within(context.bound, reserved, || {
         let mut run = || take_rows(statement, sink);
         if is_sampled {
@@ -167,7 +206,10 @@ fn step(
     });
     let charged = context.policy.end_steps();
     drop(limit);
-    context.policy.effects().set_keys(None);
+    context.policy.effects().set_keys(None, None);
+    if context.policy.allow_compiling() == Compiling::WasRefused {
+        return Ok(None);
+    }
     // SQLite's counter wraps around at 32 bits, so the steps of probes are subtracted in the same way.
     #[allow(clippy::cast_possible_truncation, reason = "only the lower 32 bits are wanted")]
     let probe_steps = meter.host_steps() as i32;
@@ -179,85 +221,75 @@ fn step(
     }
     context.call.allowance = context.call.allowance.saturating_sub(meter.waived_steps(steps));
     context.charge(meter.cost(steps).saturating_add(charged));
-    Ok(StepResult { exceeded, ..stepped })
+    Ok(Some(StepResult { exceeded, ..stepped }))
 }
 
 /// Steps the bound statement and passes each row to `sink`, until the rows end, the sink refuses one, or SQLite fails.
 /// The result keeps the sink's refusal apart from SQLite's error, and has no `exceeded` yet.
 fn take_rows(statement: &mut Statement<'_>, sink: &mut impl Sink) -> StepResult {
     let mut rows = statement.raw_query();
+    let mut has_rows = false;
     loop {
         let (taken, failed) = match rows.next() {
-            Ok(Some(row)) => match sink.row(row) {
-                Ok(()) => continue,
-                Err(end) => (Err(end), None),
-            },
+            Ok(Some(row)) => {
+                has_rows = true;
+                match sink.row(row) {
+                    Ok(()) => continue,
+                    Err(end) => (Err(end), None),
+                }
+            }
             Ok(None) => (Ok(()), None),
             Err(e) => (Ok(()), Some(e)),
         };
-        return StepResult { sink_result: taken, error: failed, exceeded: None };
+        return StepResult { sink_result: taken, error: failed, has_rows, exceeded: None };
     }
 }
 
-/// What decides whether and how a statement may run again. It is the same for all its runs.
-#[derive(Clone, Copy)]
-struct RetryRules {
-    kind: StatementKind,
-    /// Whether the statement has a savepoint of its own, by which it can be undone.
-    has_savepoint: bool,
-    /// A reach that is enough for the text of every constraint.
-    message_reach: i32,
-}
-
-/// Decides what follows a run with this reach. Returns `Continue` with a longer reach if the statement has changed
-/// nothing and can simply run again, and otherwise `Break` with what its caller must do.
+/// Decides what follows a run with this reach.
 fn decide_next_step(
-    context: &StatementContext<'_>,
-    rules: RetryRules,
+    context: &mut StatementContext<'_>,
+    kind: StatementKind,
     reach: i32,
-    before: &StateBeforeRun,
     stepped: &StepResult,
-) -> ControlFlow<NextStep, i32> {
-    let RetryRules { kind, has_savepoint, message_reach } = rules;
-    if stepped.exceeded.is_some() {
-        return ControlFlow::Break(NextStep::Done);
+) -> Result<NextStep, SqlEnd> {
+    let Some(error) = &stepped.error else { return Ok(NextStep::Done) };
+    if stepped.exceeded.is_some() || (!kind.read_only && context.has_lost_transaction()) {
+        return Ok(NextStep::Done);
     }
-    if !kind.read_only && matches!(stepped.sink_result, Err(SqlEnd::Guest(_))) {
-        // The guest gets an error for a row, so the statement must be undone. But SQLite had made all its changes
-        // before it returned the first row, and does not undo them.
-        return ControlFlow::Break(if has_savepoint { NextStep::Undone } else { NextStep::CallAgain(REACH_MIN) });
-    }
-    let too_long = match &stepped.error {
-        Some(error) if error.sqlite_error_code() == Some(ErrorCode::TooBig) => true,
+    let is_too_short = match error {
+        error if error.sqlite_error_code() == Some(ErrorCode::TooBig) => true,
         // SQLite leaves out the name of a constraint if the message would exceed the reach. A longer reach gets the
         // name.
-        Some(SqlError::SqliteFailure(error, Some(message))) if error.code == ErrorCode::ConstraintViolation => {
-            message == CONSTRAINT_UNNAMED && reach < message_reach && !kind.ddl && !context.conn.is_autocommit()
+        SqlError::SqliteFailure(error, Some(message)) if error.code == ErrorCode::ConstraintViolation => {
+            message == CONSTRAINT_UNNAMED && !kind.ddl && reach < message_reach(context)?
         }
         _ => false,
     };
     let reach_max = if kind.makes_index { KEY_BYTES_MAX } else { context.call.value_bytes };
-    if !too_long || reach >= reach_max {
-        return ControlFlow::Break(NextStep::Done);
-    }
-    if context.steps_left() < 0 {
-        return ControlFlow::Break(NextStep::OverSteps);
-    }
-    let longer = reach::next(reach, reach_max);
-    if kind.ddl {
-        ControlFlow::Break(NextStep::CallAgain(longer))
-    } else if has_savepoint {
-        ControlFlow::Break(NextStep::RollBack(longer))
-    } else if context.policy.effects().savepoint().rows_seen != before.effects.rows_seen {
-        ControlFlow::Break(NextStep::CallAgain(REACH_MIN))
+    Ok(if !is_too_short || reach >= reach_max {
+        NextStep::Done
+    } else if context.steps_left() < 0 {
+        NextStep::OverSteps
     } else {
-        ControlFlow::Continue(longer)
-    }
+        NextStep::Repeat(reach::next(reach, reach_max))
+    })
 }
 
-/// Begins, rolls back to, or releases the savepoint of a statement.
-fn savepoint(context: &StatementContext<'_>, what: &str) -> Result<(), SqlEnd> {
-    let run = || context.conn.prepare_cached(&format!("{what} _telegraft_statement"))?.raw_execute();
-    let done = context.policy.as_host(run);
+/// A reach that is enough for the message of every constraint.
+fn message_reach(context: &mut StatementContext<'_>) -> Result<i32, SqlEnd> {
+    // The names in a message may be longer than in the definition, where the table's stands only once.
+    let message_bytes = context.schema_size()?.longest_bytes.saturating_mul(2);
+    Ok(reach::reach(message_bytes, context.call.value_bytes.min(KEY_BYTES_MAX)))
+}
+
+/// Whether a run of a write must leave nothing, and the statement journal has not ensured that.
+fn needs_savepoint(kind: StatementKind, next_step: NextStep, stepped: &StepResult) -> bool {
+    let Some(error) = &stepped.error else { return matches!(stepped.sink_result, Err(SqlEnd::Guest(_))) };
+    let has_kept_rows = kind.may_keep_rows && error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation);
+    kind.ddl || stepped.has_rows || (has_kept_rows && matches!(next_step, NextStep::Repeat(_)))
+}
+
+fn run_as_host(context: &StatementContext<'_>, sql: &str) -> Result<(), SqlEnd> {
+    let done = context.policy.as_host(|| context.conn.prepare_cached(sql)?.raw_execute());
     done.map(drop).map_err(|e| SqlEnd::Ended(fault("a statement's savepoint failed", e).into()))
 }

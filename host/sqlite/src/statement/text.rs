@@ -1,8 +1,6 @@
 //! What text indexes need around a statement: its searches written out, and the words that it has
 //! [postponed](crate::postponed).
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use telegraft_guest_text::{Error, changes_of_keys, expanded, words_of_row};
 
 use super::{
@@ -27,11 +25,6 @@ pub(super) fn refusal(error: Error) -> SqlEnd {
 }
 
 impl Database {
-    /// Sets whether text indexes have the results and the costs of the release e3f8f8e4, to replay its log.
-    pub fn use_first_text_rules(&mut self, uses: bool) {
-        self.policy.call.has_first_text_rules.store(uses, Relaxed);
-    }
-
     /// The statement with its searches written out; `None` if it has none.
     pub(super) fn expand_searches(&self, sql: &str) -> Result<Option<String>, SqlEnd> {
         self.policy.as_host(|| expanded(&self.conn, sql, self.policy.call.text_rules())).map_err(refusal)

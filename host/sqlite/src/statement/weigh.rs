@@ -9,10 +9,7 @@ use super::{
 };
 use crate::{
     budget::ProgramAccounting,
-    cost::{
-        keys::KEY_BYTES_MAX,
-        reach::{self, REACH_MIN},
-    },
+    cost::{keys::KEY_BYTES_MAX, reach},
     errors::SqlEnd,
     footprint::SHORT_BYTES_MAX,
     frames::{Measurement, MeasurementMethod},
@@ -51,17 +48,17 @@ pub(super) fn choose_first_reach(
             || (reserve.has_subprograms() && parameter_bytes > longest * BATCH_PARAMETERS);
         return Ok(reach_for(if is_batch { longest } else { parameter_bytes }));
     }
-    let restart_reach = context.call.restart_reach.unwrap_or(REACH_MIN);
+    let ddl_reach = context.call.ddl_reach;
     let reach = if kind.makes_index {
         if let Some(why) = refuse_index(definition_bytes, sql) {
             return Err(SqlEnd::Guest(StoreError::TooLarge(why)));
         }
-        reach::reach(definition_bytes.max(index_lookup_bytes(sql)), KEY_BYTES_MAX).max(restart_reach).min(KEY_BYTES_MAX)
+        reach::reach(definition_bytes.max(index_lookup_bytes(sql)), KEY_BYTES_MAX).max(ddl_reach).min(KEY_BYTES_MAX)
     } else {
         // SQLite writes definitions again, with quotes, and they may become longer.
         let text_bytes =
             (definition_bytes + sql.len().max(parameter_bytes)).saturating_mul(2).saturating_add(QUOTED_BYTES);
-        reach::reach(text_bytes, context.call.value_bytes).max(restart_reach)
+        reach::reach(text_bytes, context.call.value_bytes).max(ddl_reach)
     };
     if context.policy.is_alter_table() {
         if let Some(why) = refuse_alteration(context, definition_bytes, sql)? {

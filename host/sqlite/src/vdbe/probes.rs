@@ -14,39 +14,30 @@
 //! | `d + 2` | `Goto`, to `a + 1` | The program continues. |
 
 use std::{
-    collections::BTreeSet,
     ffi::{c_int, c_void},
     ptr::{self, NonNull},
-    slice,
 };
 
 use rusqlite::{Connection, ffi};
 
-use super::{FunctionCall, Instruction, Operand, P4_FUNCCTX, P4_SUBPROGRAM, SubProgram, Vdbe, find_compiled, op};
+use super::{Instruction, Program, Vdbe, find_compiled, op};
+use crate::internals::sys;
 
 /// Number of VM steps that one probe adds to a run: its own, and the two jumps of its detour. If the load fails,
 /// the second jump does not run, so the guest is charged one step too few. That is the same on every replica.
 pub(crate) const STEPS_PER_PROBE: i64 = 3;
 
-/// The fourth operand is unused.
-const P4_NOTUSED: i8 = 0;
-/// The fourth operand is a pointer that SQLite does not free.
-const P4_STATIC: i8 = -1;
-/// The fourth operand is a collation, which the connection owns.
-const P4_COLLSEQ: i8 = -2;
-/// The fourth operand is a block that SQLite frees with the program.
-const P4_DYNAMIC: i8 = -7;
-
 /// Inserts probes into the statement that was last compiled from `sql`, and into all its subprograms. The statement
 /// must not be running, and must have no probes yet. Returns `None` if there is no such statement, or no memory.
 pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
-    let vdbe = find_compiled(conn, sql)?.cast::<Vdbe>().as_ptr();
+    let statement = find_compiled(conn, sql)?;
     // SAFETY: the statement exists and does not run, so nothing else uses its programs. It owns all its subprograms.
     unsafe {
-        for subprogram in subprograms((*vdbe).program().instructions) {
-            insert_into_program(&mut (*subprogram).instructions, &mut (*subprogram).length)?;
+        let vdbe = Vdbe::new(statement.as_ptr());
+        for call in vdbe.program().subprogram_calls() {
+            insert_into_program(vdbe, call.raw.subprogram, call.called()?)?;
         }
-        insert_into_program(&mut (*vdbe).instructions, &mut (*vdbe).length)
+        insert_into_program(vdbe, ptr::null_mut(), vdbe.program())
     }
 }
 
@@ -60,111 +51,30 @@ pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
 /// # Safety
 ///
 /// `vdbe` waits for the trace callback, which has got this `text`.
-pub(crate) unsafe fn reported_load(vdbe: &Vdbe, text: *mut c_void) -> Option<&Instruction> {
-    let probe = text.cast::<Instruction>();
-    if !vdbe.program().instructions.as_ptr_range().contains(&probe.cast_const()) {
-        return None;
-    }
-    // SAFETY: only the text of a probe points into the program, at the probe itself.
-    let detour_address = unsafe {
-        // `Init` counts its runs in this operand, and makes subqueries run again when the count gets too high.
-        (*probe).operands[0] = 0;
-        (*probe).operands[1]
-    };
-    vdbe.program().instructions.get(detour_address.unsigned_abs() as usize + 1)
+pub(crate) unsafe fn reported_load(vdbe: Vdbe<'_>, text: *mut c_void) -> Option<Instruction<'_>> {
+    // SAFETY: the caller ensures it. Only the text of a probe points into the program.
+    vdbe.program().instruction(unsafe { sys::telegraft_probed_address(vdbe.as_ptr(), text) })
 }
 
-/// All subprograms that these instructions call, directly or not.
+/// Replaces a program by a copy that has probes. Returns `None`, and changes nothing, if there is no memory.
 ///
 /// # Safety
 ///
-/// The instructions are those of a compiled statement.
-unsafe fn subprograms(instructions: &[Instruction]) -> BTreeSet<*mut SubProgram> {
-    let mut subprograms = BTreeSet::new();
-    let mut callers = vec![instructions];
-    while let Some(caller) = callers.pop() {
-        for call in caller.iter().filter(|instruction| instruction.p4_kind == P4_SUBPROGRAM) {
-            // SAFETY: the kind says what the operand is.
-            let subprogram = unsafe { call.p4.pointer }.cast::<SubProgram>().cast_mut();
-            if subprograms.insert(subprogram) {
-                callers.extend(call.called().map(|program| program.instructions));
-            }
-        }
+/// The statement does not run. `program` is that of `subprogram`, or the statement's own if that is null.
+unsafe fn insert_into_program(vdbe: Vdbe<'_>, subprogram: *mut sys::SubProgram, program: Program<'_>) -> Option<()> {
+    let loads = (0..).zip(program.instructions()).filter(|(_, instruction)| needs_probe(*instruction));
+    let addresses: Vec<c_int> = loads.map(|(address, _)| address).collect();
+    let probe_count = c_int::try_from(addresses.len()).ok()?;
+    // SAFETY: the block has the size that the accessor needs, and comes from the allocator with which SQLite frees it.
+    unsafe {
+        let bytes = sys::telegraft_probed_bytes(program.raw.instruction_count, probe_count);
+        let block = NonNull::new(ffi::sqlite3_malloc64(bytes))?;
+        sys::telegraft_insert_probes(vdbe.as_ptr(), subprogram, addresses.as_ptr(), probe_count, block.as_ptr());
     }
-    subprograms
-}
-
-/// Replaces a program's instructions by a copy that has probes. Returns `None`, and changes nothing, if there is no
-/// memory.
-///
-/// # Safety
-///
-/// The arguments are the fields of a program that does not run.
-unsafe fn insert_into_program(first_instruction: &mut *const Instruction, length: &mut c_int) -> Option<()> {
-    // SAFETY: the caller ensures that the program has so many instructions.
-    let original = unsafe { slice::from_raw_parts(*first_instruction, length.unsigned_abs() as usize) };
-    let mut probed = with_detours(original);
-    // SQLite keeps a statement's registers in the spare room after its instructions, so the old block must last as long
-    // as the statement. This last instruction never runs, and only owns the block.
-    probed.push(Instruction { p4_kind: P4_DYNAMIC, p4: Operand { pointer: original.as_ptr().cast() }, ..jump_to(0) });
-    let probed_length = c_int::try_from(probed.len()).ok()?;
-
-    // SAFETY: the block has room for all instructions, and SQLite frees it with the statement. Each operand that SQLite
-    // frees is in exactly one of them.
-    let instructions = unsafe {
-        let block = NonNull::new(ffi::sqlite3_malloc64(size_of_val(&probed[..]) as u64))?.cast::<Instruction>();
-        ptr::copy_nonoverlapping(probed.as_ptr(), block.as_ptr(), probed.len());
-        slice::from_raw_parts_mut(block.as_ptr(), probed.len())
-    };
-    for (address, instruction) in (0..).zip(&mut *instructions) {
-        if instruction.opcode == op::INIT && instruction.p4_kind == P4_STATIC && address > 0 {
-            // SQLite passes this pointer to the trace callback as a text. It tells the callback which probe runs.
-            instruction.p4.pointer = ptr::from_mut(instruction).cast();
-        } else if instruction.p4_kind == P4_FUNCCTX {
-            // SAFETY: the kind says what the operand is. A function finds its instruction and its collation by this
-            // address.
-            unsafe { (*instruction.p4.pointer.cast::<FunctionCall>().cast_mut()).address = address };
-        }
-    }
-    *first_instruction = instructions.as_ptr();
-    *length = probed_length;
     Some(())
 }
 
-/// A copy of a program in which each loading instruction has moved to a detour.
-fn with_detours(original: &[Instruction]) -> Vec<Instruction> {
-    let mut probed = original.to_vec();
-    for (address, load) in original.iter().enumerate() {
-        // `Move` passes blocks from one register to another, and allocates none.
-        if load.filled().1 == 0 || load.opcode == op::MOVE {
-            continue;
-        }
-        let detour_address = probed.len();
-        probed[address] = Instruction { opcode: op::INIT, p4_kind: P4_STATIC, ..jump_to(detour_address) };
-
-        // Functions such as `max` read their collation and a register's number from the instruction before their own.
-        // No program begins with a load, so there is one.
-        let previous = &original[address - 1];
-        let mut entry = jump_to(detour_address + 1);
-        if previous.p4_kind == P4_COLLSEQ {
-            entry.operands[0] = previous.operands[0];
-            entry.p4_kind = P4_COLLSEQ;
-            entry.p4 = previous.p4;
-        }
-        probed.extend([entry, *load, jump_to(address + 1)]);
-    }
-    probed
-}
-
-/// An instruction that jumps to `address` unconditionally.
-fn jump_to(address: usize) -> Instruction {
-    // A program that is too long for this is refused before it replaces the original.
-    let address = c_int::try_from(address).unwrap_or(c_int::MAX);
-    Instruction {
-        opcode: op::GOTO,
-        p4_kind: P4_NOTUSED,
-        p5: 0,
-        operands: [0, address, 0],
-        p4: Operand { pointer: ptr::null() },
-    }
+fn needs_probe(instruction: Instruction<'_>) -> bool {
+    // `Move` passes blocks from one register to another, and allocates none.
+    instruction.filled().1 > 0 && instruction.opcode != op::MOVE
 }

@@ -1,5 +1,5 @@
 //! A database, and the entries that are applied to it like by the machine: a transaction for one or more entries, a
-//! savepoint for each entry, and in it a guest's call that may have to be restarted.
+//! savepoint for each entry, and in it a guest's call.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -247,29 +247,18 @@ impl World {
         Ok(true)
     }
 
-    /// Makes the entry's call, and restarts it if necessary.
+    /// Makes the entry's call.
     fn call(&mut self, entry: &Entry) -> Result<(Vec<Outcome>, u64), Fault> {
-        let mut restart_reach = None;
-        loop {
-            let database = self.writer()?;
-            database.enter_guest(&entry.limits, &entry.stamp, restart_reach);
-            let mut outcomes = run(database, &entry.statements, entry.reply == Reply::AsTheStatements);
-            if let Ok(outcomes) = &mut outcomes
-                && entry.reply.is_success(outcomes)
-            {
-                check_references(database, outcomes)?;
-            }
-            let end = database.leave_guest();
-            restart_reach = end.restart_reach;
-            if restart_reach.is_none() {
-                return Ok((outcomes?, end.sql_steps));
-            }
-            let effects = database.effects();
-            effects.forget();
-            effects.take_tables();
-            self.host("ROLLBACK TO _telegraft_entry")?;
-            self.writer()?.after_undo()?;
+        let database = self.writer()?;
+        database.enter_guest(&entry.limits, &entry.stamp);
+        let mut outcomes = run(database, &entry.statements, entry.reply == Reply::AsTheStatements);
+        if let Ok(outcomes) = &mut outcomes
+            && entry.reply.is_success(outcomes)
+        {
+            check_references(database, outcomes)?;
         }
+        let end = database.leave_guest();
+        Ok((outcomes?, end.sql_steps))
     }
 
     /// Runs statements on a reading connection.
@@ -359,8 +348,6 @@ fn run(database: &mut Database, statements: &[Statement], stops_at_failure: bool
                 Outcome::Ended(rejection)
             }
             Err(SqlEnd::Ended(CallAbort::Fault(fault))) => return Err(fault.into()),
-            // The caller begins the call again.
-            Err(SqlEnd::Ended(CallAbort::Again)) => return Ok(outcomes),
         });
     }
     Ok(outcomes)

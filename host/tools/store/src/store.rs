@@ -132,8 +132,7 @@ impl Store {
             database.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
             execute_as_host(database, "SAVEPOINT _telegraft_entry")?;
         }
-        let no_restart = None;
-        database.enter_guest(&call.limits, &call.stamp, no_restart);
+        database.enter_guest(&call.limits, &call.stamp);
         self.call = Some(call);
         Ok(())
     }
@@ -252,17 +251,14 @@ impl OpenCall {
         self.nested.last().map_or(self.is_read, |inner| inner.is_read)
     }
 
-    /// Runs and records one step. If the store asks for the call to start again, replays all steps.
+    /// Runs and records one step.
     fn run(&mut self, database: &mut Database, step: Step) -> Answer {
         if let Some(rejection) = &self.rejection {
             return Err(SqlEnd::Ended(rejection.clone().into()));
         }
         let is_read = self.only_reads();
-        let mut answer = step.run(database, is_read);
+        let answer = step.run(database, is_read);
         self.steps.push((step, is_read));
-        if matches!(answer, Err(SqlEnd::Ended(CallAbort::Again))) {
-            answer = self.replay(database);
-        }
         if let Err(SqlEnd::Ended(CallAbort::Rejected(rejection))) = &answer {
             self.rejection = Some(rejection.clone());
         }
@@ -272,29 +268,15 @@ impl OpenCall {
     /// Undoes all steps but the first `kept`, by replaying those from the state before the call.
     fn undo(&mut self, database: &mut Database, kept: usize) -> Result<(), CallAbort> {
         self.steps.truncate(kept);
-        match self.replay(database) {
-            Err(SqlEnd::Ended(ended)) => Err(ended),
-            Ok(_) | Err(SqlEnd::Guest(_)) => Ok(()),
-        }
-    }
-
-    /// Runs all steps again from the state before the call, and returns the answer of the last one.
-    fn replay(&self, database: &mut Database) -> Answer {
-        loop {
-            let reach = database.leave_guest().restart_reach;
-            rewind(database).map_err(fault_to_sql_end)?;
-            database.enter_guest(&self.limits, &self.stamp, reach);
-            let mut answer = Ok(Vec::new());
-            for (step, is_read) in &self.steps {
-                answer = step.run(database, *is_read);
-                if matches!(answer, Err(SqlEnd::Ended(_))) {
-                    break;
-                }
-            }
-            if !matches!(answer, Err(SqlEnd::Ended(CallAbort::Again))) {
-                return answer;
+        database.leave_guest();
+        rewind(database)?;
+        database.enter_guest(&self.limits, &self.stamp);
+        for (step, is_read) in &self.steps {
+            if let Err(SqlEnd::Ended(ended)) = step.run(database, *is_read) {
+                return Err(ended);
             }
         }
+        Ok(())
     }
 }
 

@@ -33,7 +33,7 @@ impl TestDatabase {
         let mut database = self.database.take().expect("the database");
         database.begin().expect("begin");
         database.effects().begin(i64::MAX);
-        database.enter_guest(&LIMITS, &self.context.stamp(), None);
+        database.enter_guest(&LIMITS, &self.context.stamp());
         let (database, answer) = guest.ask(
             database,
             self.context,

@@ -121,18 +121,17 @@ impl SqliteMachine {
         let call = self.core.call_module(batch, ask, audited);
         let outcome = match call.answer {
             Err(CallAbort::Fault(fault)) => return Err(fault),
-            Err(CallAbort::Again) => None,
-            Err(CallAbort::Rejected(rejection)) => Some(Err(rejection)),
-            Ok(reply) => Some(compared_outcome(batch, reply)),
+            Err(CallAbort::Rejected(rejection)) => Err(rejection),
+            Ok(reply) => compared_outcome(batch, reply),
         };
-        let digest = outcome.as_ref().map(|outcome| self.effects_so_far(outcome)).transpose()?;
+        let digest = self.effects_so_far(&outcome)?;
         if self.core.undo_savepoint()? {
             self.core.execute("SAVEPOINT _telegraft_entry")?;
             // A worn or dead instance proves nothing against the module, so its effects are not compared.
-            let digest = if call.worn || call.died { None } else { digest };
+            let digest = if call.worn || call.died { None } else { Some(digest) };
             return Ok(if audited { Audit::ReusedRanFirst(digest) } else { Audit::FreshRanFirst(digest) });
         }
-        let rejection = outcome.and_then(Result::err);
+        let rejection = outcome.err();
         rejection.map(|rejection| Audit::Aborted { rejection, worn: call.worn }).ok_or_else(|| {
             MachineFault::new(
                 "a call succeeded, but its transaction was rolled back: this is a bug in Telegraft; please report it",
@@ -169,7 +168,7 @@ impl SqliteMachine {
         let current = match result {
             Ok(reply) => self.effects_so_far(&compared_outcome(batch, reply.clone()))?,
             Err(CallAbort::Rejected(rejection)) => self.effects_so_far(&Err(rejection.clone()))?,
-            Err(CallAbort::Fault(_) | CallAbort::Again) => return Ok(()),
+            Err(CallAbort::Fault(_)) => return Ok(()),
         };
         if other != current
             && let Some(active) = batch.active().cloned()

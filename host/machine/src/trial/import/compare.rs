@@ -4,10 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use rusqlite::{
-    Connection, params_from_iter,
-    types::{ToSqlOutput, ValueRef},
-};
+use rusqlite::{Connection, params_from_iter, types::ValueRef};
 use telegraft_sqlite::{fault, quote};
 
 use super::{
@@ -91,8 +88,7 @@ fn compare_columns(
             [] => format!("row {number}"),
             _ => format!("key {}", key.iter().copied().map(format_value).collect::<Vec<_>>().join(", ")),
         };
-        let mut found =
-            by_key.query(params_from_iter(key.iter().copied().map(ToSqlOutput::Borrowed))).map_err(unread)?;
+        let mut found = by_key.query(params_from_iter(key.iter())).map_err(unread)?;
         let copied = if keys.is_empty() { copies.next() } else { found.next() };
         let Some(copied) = copied.map_err(unread)? else {
             lost.add(describe_row);

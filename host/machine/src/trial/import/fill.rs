@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Row, config::DbConfig, params, types::ValueRef};
-use telegraft_ports::{CallAbort, MachineFault};
+use telegraft_ports::MachineFault;
 use telegraft_sqlite::{Database, KEY_BYTES_MAX, SqlEnd, SqlLimits, Stamp, StoreError, Value, quote};
 
 use super::{
@@ -98,29 +98,16 @@ impl Copier<'_> {
     /// Runs one statement as a module's call. The inner error says why it is refused.
     fn as_guest<T>(
         &mut self,
-        run: impl Fn(&mut Database) -> Result<T, SqlEnd>,
-    ) -> Result<Result<T, StoreError>, MachineFault> {
-        self.with_reach(None, run)
-    }
-
-    /// Like [`Self::as_guest`], with the `restart_reach` of [`Database::enter_guest`].
-    fn with_reach<T>(
-        &mut self,
-        mut restart_reach: Option<i32>,
-        run: impl Fn(&mut Database) -> Result<T, SqlEnd>,
+        run: impl FnOnce(&mut Database) -> Result<T, SqlEnd>,
     ) -> Result<Result<T, StoreError>, MachineFault> {
         let limits = SqlLimits { sql_steps: STEPS, ..SqlLimits::from(self.limits) };
-        let error = loop {
-            self.to.enter_guest(&limits, &self.stamp, restart_reach);
-            let ended = run(self.to);
-            restart_reach = self.to.leave_guest().restart_reach;
-            match ended {
-                Ok(result) => return Ok(Ok(result)),
-                Err(SqlEnd::Guest(error)) => break error,
-                // SQLite has undone the statement, which was all of the call.
-                Err(SqlEnd::Ended(CallAbort::Again)) => self.to.after_undo()?,
-                Err(SqlEnd::Ended(ended)) => break StoreError::Denied(ended.into_rejection()?.message()),
-            }
+        self.to.enter_guest(&limits, &self.stamp);
+        let ended = run(self.to);
+        self.to.leave_guest();
+        let error = match ended {
+            Ok(result) => return Ok(Ok(result)),
+            Err(SqlEnd::Guest(error)) => error,
+            Err(SqlEnd::Ended(ended)) => StoreError::Denied(ended.into_rejection()?.message()),
         };
         if self.to.host().is_autocommit() {
             return Err(MachineFault::new(format!("the copy cannot continue: {}", error.into_message())));
@@ -130,9 +117,7 @@ impl Copier<'_> {
 
     /// Returns whether the object was created.
     fn create(&mut self, object: &SourceObject) -> Result<bool, MachineFault> {
-        // With the longest reach it never has to begin again, which would need a savepoint.
-        let longest = i32::try_from(self.limits.value_bytes).ok();
-        let Err(error) = self.with_reach(longest, |to| to.execute(&object.sql, &[]))? else { return Ok(true) };
+        let Err(error) = self.as_guest(|to| to.execute(&object.sql, &[]))? else { return Ok(true) };
         self.report.refuse_object(object, error.into_message(), Remedy::Change);
         Ok(false)
     }

@@ -118,6 +118,7 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
     if let Some(suffix) = &args.test_engine {
         telegraft_machine::rename_engine(suffix);
     }
+    telegraft_machine::check_sqlite().map_err(|fault| Failure::refused(fault.to_string()))?;
     let loaded = args.settings.load()?;
     let queue = start_log(&loaded.settings.telemetry)?;
     // The path is needed for a restart. It is determined now, because it is no longer known once an upgrade has
