@@ -100,7 +100,7 @@ impl Probe {
         let mut resolve = Resolve::default();
         let (package, _) = resolve.push_path(Path::new(env!("CARGO_MANIFEST_DIR")).join("modules/contract-0.1"))?;
         let world = resolve.select_world(&[package], Some(world))?;
-        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8)?;
+        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)?;
         ComponentEncoder::default().module(&core)?.validate(true).encode()
     }
 }

@@ -7,17 +7,14 @@
 //!
 //! [`Imports`] is the only way to offer a function, and it does this for every result. clippy.toml forbids the others.
 
-use std::{mem::MaybeUninit, ptr::NonNull, sync::LazyLock};
+use std::{mem::MaybeUninit, ptr::NonNull};
 
 use wasmtime::{
     Engine, StoreContextMut,
     component::{
         __internal::{
             CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext,
-            wasmtime_environ::{
-                HostPtr, PtrSize as _,
-                component::{Component, VMComponentOffsets},
-            },
+            wasmtime_environ::{HostPtr, PtrSize as _},
         },
         ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower, ResourceType,
     },
@@ -27,11 +24,6 @@ use crate::any_type::AnyType;
 
 /// The limit while no guest runs. Wasmtime sets a new one at the next call of a guest.
 const NO_LIMIT: usize = usize::MAX;
-
-/// Where the context of a component instance points to that of its store. It comes before the fields that depend on the
-/// component.
-static STORE_OFFSET: LazyLock<u32> =
-    LazyLock::new(|| VMComponentOffsets::new(HostPtr, &Component::default()).vm_store_context());
 
 /// The functions that guests may import. `T` is the data of an instance.
 pub(crate) struct Imports<T: 'static>(Linker<T>);
@@ -109,7 +101,7 @@ fn with_own_stack_limit<T, R>(cx: &mut LowerContext<'_, T>, lower: impl FnOnce(&
     // SAFETY: these are the offsets by which compiled code finds the limit. The store outlives `cx`, and only this
     // thread uses it.
     let limit = unsafe {
-        let context = cx.instance().vmctx().byte_add(*STORE_OFFSET as usize);
+        let context = cx.instance().vmctx().byte_add(HostPtr.vmcomponent().store_context().into());
         context.cast::<NonNull<usize>>().read().byte_add(HostPtr.vm_store_context().stack_limit().into())
     };
     // SAFETY: see above. The guest's waiting frames go on only after the limit is back; after a panic they never do.

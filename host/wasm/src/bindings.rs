@@ -31,6 +31,12 @@ impl Contract {
     /// All versions, the oldest first.
     pub(crate) const ALL: [Self; 2] = [Self::V0_1, Self::V0_2];
 
+    /// The version of a component, for which `exports_instance` says whether it exports an instance with a name. If it
+    /// exports `machine` in several versions, the oldest one counts, so that hosts which do not know the newer ones agree.
+    pub(crate) fn exported(exports_instance: impl Fn(&str) -> bool) -> Option<Self> {
+        Self::ALL.into_iter().find(|contract| exports_instance(&contract.qualified_name("machine")))
+    }
+
     /// The full name of an interface or a world in this version: `telegraft:machine/store@0.2.0`.
     pub(crate) fn qualified_name(self, item: &str) -> String {
         let version = match self {

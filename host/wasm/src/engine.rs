@@ -16,8 +16,16 @@ use wasmtime::{
 
 use crate::stack::FRAMES_MAX;
 
-/// The version of Wasmtime in Cargo.lock; a test compares the two. A part of the engine's name.
-pub const WASMTIME: &str = "48.0.12";
+/// The versions that have been judged to compute the same results, the oldest first. Each row has those of Wasmtime,
+/// `cranelift-codegen`, `regalloc2` and `wasmparser`: Cargo updates the last three on their own, and they decide stack
+/// frames and which modules are valid. A test requires that the last row is that of Cargo.lock.
+///
+/// Add a row only for a patch whose diff touches no code generation, fuel or validation. For any other update, replace
+/// all rows, which renames the engine. If Wasmtime's own version stays, raise [`SETTINGS`] for that.
+const VERSIONS_WITH_SAME_RESULTS: &[[&str; 4]] = &[["52.0.1", "0.139.1", "0.15.4", "0.264.0"]];
+
+/// The first version of Wasmtime that computes the results of this one. A part of the engine's name.
+pub const WASMTIME: &str = VERSIONS_WITH_SAME_RESULTS[0][0];
 
 /// The processor that modules are compiled for, even if this host's processor has more instructions. A part of the
 /// engine's name. The size of a function's stack frame depends on the instructions that it is compiled to, and with it
@@ -33,7 +41,7 @@ pub const PROCESSOR: &str = "x86-64-v2";
 pub const PROCESSOR: &str = std::env::consts::ARCH;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 4;
+pub const SETTINGS: u32 = 5;
 
 /// The Wasm proposals that modules may use, for the engine and the validator. All others are off, also those that a
 /// later Wasmtime turns on by default. A proposal that a release has allowed must stay, because stored modules may use
@@ -170,7 +178,8 @@ fn config() -> wasmtime::Result<Config> {
         config.cranelift_flag_enable(PROCESSOR);
     }
     config.cranelift_opt_level(OptLevel::Speed);
-    // Only fuel may end a guest's computation, because it counts instructions, not time.
+    // Only fuel may end a guest's computation, because it counts instructions, not time. An instruction such as
+    // `memory.fill` is charged by its bytes after it has run, so a call exceeds its fuel by at most one of these.
     config.consume_fuel(true);
     // Epochs are wall-clock time; they must not decide a result.
     config.epoch_interruption(false);
@@ -221,14 +230,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_engine_name_contains_the_compiled_version() {
+    fn the_compiled_versions_have_been_judged() {
         let lock = include_str!("../../../Cargo.lock");
-        let versions: Vec<_> = lock
-            .split("[[package]]")
-            .filter(|package| package.contains("\nname = \"wasmtime\"\n"))
-            .filter_map(|package| package.split("version = \"").nth(1)?.split('"').next())
-            .collect();
-        assert_eq!(versions, [WASMTIME]);
+        let versions_of = |name| {
+            let head = format!("\nname = \"{name}\"\nversion = \"");
+            lock.split(&head).skip(1).filter_map(|rest| rest.split('"').next()).collect::<Vec<_>>().join(" and ")
+        };
+        let compiled = ["wasmtime", "cranelift-codegen", "regalloc2", "wasmparser"].map(versions_of);
+        let judged = VERSIONS_WITH_SAME_RESULTS.last().unwrap();
+        assert_eq!(compiled, *judged, "follow \"Update Wasmtime or SQLite\" in docs/internals/hacking.md");
+    }
+
+    /// The engine's name would hide a new major version, whose code and fuel always differ.
+    #[test]
+    fn only_patches_keep_the_engine_s_name() {
+        let without_patch = |version: &'static str| version.rsplit_once('.').map(|(head, _)| head);
+        for versions in VERSIONS_WITH_SAME_RESULTS {
+            assert_eq!(versions.map(without_patch), VERSIONS_WITH_SAME_RESULTS[0].map(without_patch));
+        }
     }
 
     #[cfg(target_arch = "x86_64")]

@@ -13,7 +13,7 @@ use wasmtime::{
     component::{Component, types::ComponentItem},
 };
 
-use crate::{bindings::Contract, method_options, restore::part_prefix, wasi, watch::GuestActivity};
+use crate::{bindings::Contract, method_options, restore::part_prefix, watch::GuestActivity};
 
 /// Maximum bytes of a module's name, and of its version.
 const LABEL_BYTES_MAX: usize = 64;
@@ -75,7 +75,7 @@ pub enum BadModule {
     /// The engine does not accept the module.
     #[error("the component is not valid")]
     Invalid(#[source] RefusalSource),
-    /// The module has an import that hosts do not offer.
+    /// The module imports a function or a resource that hosts do not offer.
     #[error(
         "the module imports {name}, which is not offered to state machines{hint}; a module may import {} \
          and WASI 0.2 only",
@@ -113,6 +113,11 @@ pub enum BadModule {
 }
 
 impl BadModule {
+    /// The refusal of the import with this name.
+    pub(crate) fn foreign_import(name: &str) -> Self {
+        Self::ForeignImport { name: truncate_detail(name), hint: import_hint(name) }
+    }
+
     /// Adds the first lines that the module has logged, if it was refused because it did not describe itself.
     pub(crate) fn with_log(self, activity: &GuestActivity) -> Self {
         let lines: Vec<&str> =
@@ -245,27 +250,17 @@ pub(crate) struct Interfaces {
     pub exports: Vec<String>,
 }
 
-/// Returns the names of the imports and exports of the module with this digest. Refuses those that are not part of the
-/// world or of WASI.
+/// Returns the names of the imports and exports of the module with this digest. Refuses it if it does not export the
+/// interface `machine`.
 pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Digest) -> Result<Interfaces, BadModule> {
     let ty = component.component_type();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
     let added_exports_prefix = part_prefix(digest);
     let exports = ty.exports(engine).map(|(name, _)| name.to_owned());
     let exports: Vec<String> = exports.filter(|name| !name.starts_with(&added_exports_prefix)).collect();
-    // If a module exports several versions, the oldest one counts, so that hosts which do not know the newer ones
-    // agree.
-    let contract = Contract::ALL.into_iter().find(|contract| {
-        let machine = ty.get_export(engine, &contract.qualified_name("machine")).map(|export| export.ty);
-        matches!(machine, Some(ComponentItem::ComponentInstance(_)))
+    let contract = Contract::exported(|name| {
+        matches!(ty.get_export(engine, name).map(|export| export.ty), Some(ComponentItem::ComponentInstance(_)))
     });
-    // Without a known version, the imports are checked against all versions. A foreign import is the more helpful
-    // refusal.
-    let offered = contract
-        .map_or_else(|| Contract::ALL.map(Contract::importable_interfaces).concat(), Contract::importable_interfaces);
-    if let Some(name) = imports.iter().find(|name| !offered.contains(name) && !wasi::is_interface(name)) {
-        return Err(BadModule::ForeignImport { name: name.clone(), hint: import_hint(name) });
-    }
     let Some(contract) = contract else {
         let exports = if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") };
         return Err(BadModule::WrongWorld { exports: truncate_detail(&exports) });
@@ -276,7 +271,7 @@ pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Diges
 /// Advice for a well-known import that hosts do not offer. It begins with "; ", and is empty if there is none.
 fn import_hint(import: &str) -> &'static str {
     if import.starts_with("wasi:") {
-        "; it is not a stable interface of WASI 0.2, so build for that version, and without WASI's further proposals"
+        "; it is not a stable interface of WASI 0.2, so build for WASI 0.2, and without WASI's further proposals"
     } else if import.starts_with("telegraft:machine/") {
         "; it is made for another version of the contract"
     } else {

@@ -9,7 +9,9 @@
 //! | the sizes of memories, and with them the limiter's count | an instance that has grown is dropped |
 //! | tables, segments, handles of the module's own resources | a module that could change them is not made restorable |
 //! | [handles of WASI](crate::handles) | an instance is dropped if a call has opened or closed one. A function that would take one away ends the call |
-//! | Wasmtime's flags of the component | a call that returns sets them back, after its post-return function. Any other end drops the instance |
+//! | Wasmtime's flags of the component, its scopes of calls and its counts of lent handles | a call that returns sets them back, after its post-return function. Any other end drops the instance |
+//! | the bytes that an adapter between two core instances may still copy | it sets that global anew before each use |
+//! | Wasmtime's threads, tasks and shadow memories | they exist only with concurrency or debugging, which the [engine](crate::engine) leaves off |
 //! | elements of tables that Wasmtime fills in at their first use | that takes no fuel, and they have the same value before and after |
 //! | fuel, limits, the data of the call, with the clocks and streams of WASI | the host sets them for each call |
 //!

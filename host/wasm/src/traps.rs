@@ -11,12 +11,6 @@ use wasmtime::{OutOfMemory, PoolConcurrencyLimitError, Trap as EngineTrap, WasmB
 
 use crate::{bindings::telegraft::machine::types, limits::HOSTCALL_BYTES_MAX, stack::without_stack};
 
-/// Wasmtime's message for one call of an import with more than [`HOSTCALL_BYTES_MAX`]. This is the only place in this
-/// crate that reads the text of an error, because the error's type (`HostcallFuelExhausted`) is private to Wasmtime,
-/// which counts these bytes before it calls the host, and does not say how many are left. A test of a hostile module
-/// fails if the message changes.
-const TOO_MANY_BYTES: &str = "fuel allocated for hostcalls has been exhausted";
-
 /// Maximum bytes of a guest's failure message; the rest is cut off. The message is sent twice in headers:
 /// percent-encoded, and in base64 within the details. All headers together must stay below the 16 KiB that clients
 /// accept (hyper's default); otherwise clients get no answer at all.
@@ -33,6 +27,7 @@ pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
         Some(EngineTrap::OutOfFuel) => {
             return Cause::LimitReached { limit: Limit::Fuel, max: fuel, actual: None }.into();
         }
+        Some(EngineTrap::HostcallFuelExhausted) => return Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into(),
         Some(trap) => return trap_cause(*trap, /* instantiating */ false).into(),
         None => (),
     }
@@ -42,9 +37,6 @@ pub(crate) fn classify_error(error: wasmtime::Error, fuel: u64) -> CallAbort {
     }
     if error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::Oversized) {
         return MachineFault::oversized().into();
-    }
-    if error.root_cause().to_string().contains(TOO_MANY_BYTES) {
-        return Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into();
     }
     // The remaining errors are violations of the rules for passing values to the host: pointers and lengths within the
     // memory, alignment, valid text. Only the guest's behavior decides them.
@@ -115,6 +107,7 @@ mod tests {
         let broke = Cause::Trapped { instantiating: false, trap: Trap::BrokeComponentModel };
         for (error, cause) in [
             (wasmtime::Error::from(EngineTrap::OutOfFuel), fuel),
+            (EngineTrap::HostcallFuelExhausted.into(), Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }),
             (wasmtime::Error::msg("list pointer is not aligned"), broke),
         ] {
             assert_eq!(classify_error(error, 7).into_rejection().unwrap().cause, cause);

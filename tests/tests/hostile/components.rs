@@ -136,9 +136,10 @@ pub fn component_of(text: &str) -> Vec<u8> {
     let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("modules/contract-0.1");
     let (package, _) = resolve.push_path(wit).expect("the contract");
     let world = resolve.select_world(&[package], Some("state-machine")).expect("the world");
-    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)
+        .expect("metadata");
     // The component is not validated here, because the host must get invalid modules unchanged.
-    ComponentEncoder::default().validate(false).module(&core).and_then(|mut it| it.encode()).expect("a component")
+    ComponentEncoder::default().validate(false).module(&core).and_then(ComponentEncoder::encode).expect("a component")
 }
 
 /// A component that only contains a core module, which may be invalid.
@@ -197,7 +198,8 @@ fn malformed() -> Vec<Sample> {
     cut_section.extend([0x00, 0xff, 0xff, 0xff, 0xff, 0x0f]);
     let wasi = r#"(component (import "wasi:clocks/wall-clock@0.3.0" (instance (export "now" (func (result u64))))))"#;
     let proposal = r#"(component (import "wasi:keyvalue/store@0.2.0" (instance (export "open" (func)))))"#;
-    let another_version = r#"(component (import "telegraft:machine/store@9.0.0" (instance)))"#;
+    let another_version =
+        r#"(component (import "telegraft:machine/store@9.0.0" (instance (export "execute" (func)))))"#;
     let wrong_type = r#"(component (import "telegraft:machine/store@0.1.0" (instance (export "execute" (func)))))"#;
     let hollow = r#"(component (instance $i) (export "telegraft:machine/machine@0.1.0" (instance $i)))"#;
     let mut missing = String::from("(component (component $empty)");

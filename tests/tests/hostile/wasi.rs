@@ -42,7 +42,7 @@ fn component() -> Result<Vec<u8>> {
     resolve.push_str("machine.wit", include_str!("../../modules/contract-0.1/machine.wit"))?;
     let package = resolve.push_str("imports.wit", include_str!("../../modules/wasi/imports.wit"))?;
     let world = resolve.select_world(&[package], Some("module"))?;
-    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8)?;
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)?;
     ComponentEncoder::default().module(&core)?.encode()
 }
 

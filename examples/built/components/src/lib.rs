@@ -135,7 +135,7 @@ fn make_component(module: &Path, component: &Path) -> Result<()> {
     let made = ComponentEncoder::default()
         .validate(true)
         .module(&bytes)
-        .and_then(|mut encoder| encoder.encode())
+        .and_then(ComponentEncoder::encode)
         .with_context(|| format!("{} cannot be made a component for wit/machine.wit", module.display()))?;
     Ok(fs::write(component, made)?)
 }

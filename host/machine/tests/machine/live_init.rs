@@ -30,7 +30,7 @@ fn module(end: &str) -> Vec<u8> {
     let mut resolve = Resolve::default();
     let package = resolve.push_source("machine.wit", include_str!("../../../../wit/machine.wit")).unwrap();
     let world = resolve.select_world(&[package], Some("state-machine")).unwrap();
-    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).unwrap();
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false).unwrap();
     ComponentEncoder::default().module(&core).and_then(|encoder| encoder.validate(true).encode()).unwrap()
 }
 

@@ -82,7 +82,8 @@ impl Probe {
         let package = resolve.push_source("machine.wit", wit).expect("wit");
         let world = if self.downgrade.is_empty() { "state-machine" } else { "reversible-state-machine" };
         let world = resolve.select_world(&[package], Some(world)).expect("world");
-        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");
+        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)
+            .expect("metadata");
         ComponentEncoder::default().module(&core).and_then(|e| e.validate(true).encode()).expect("component")
     }
 }

@@ -7,7 +7,7 @@ use std::{
 
 use sha2::{Digest, Sha256};
 use wit_component::{ComponentEncoder, DecodedWasm};
-use wit_parser::{Resolve, WorldItem, WorldKey};
+use wit_parser::{Resolve, TypeDefKind, TypeId, WorldItem, WorldKey};
 
 use crate::BuildError;
 
@@ -63,7 +63,7 @@ pub struct BuiltComponent {
 ///
 /// Fails if the core module cannot be converted.
 pub(crate) fn encode(core: &[u8], file: &Path) -> Result<Vec<u8>, BuildError> {
-    let encoded = ComponentEncoder::default().validate(true).module(core).and_then(|mut encoder| encoder.encode());
+    let encoded = ComponentEncoder::default().validate(true).module(core).and_then(ComponentEncoder::encode);
     encoded.map_err(|error| BuildError::component(file, error))
 }
 
@@ -93,7 +93,8 @@ pub fn check(file: &Path) -> Result<BuiltComponent, BuildError> {
     let importable = IMPORTABLE_INTERFACES.map(|name| interface(name, version));
     // Which interfaces of WASI 0.2 there are is left to the host's check.
     let is_wasi = |name: &str| name.starts_with("wasi:") && name.contains("@0.2.");
-    if let Some(foreign) = imports.iter().find(|name| !importable.contains(name) && !is_wasi(name)) {
+    let needed = names(&resolve, world.imports.iter().filter(|(_, item)| needs_definition(&resolve, item)));
+    if let Some(foreign) = needed.iter().find(|name| !importable.contains(name) && !is_wasi(name)) {
         return Err(invalid(format!(
             "it imports {foreign}, which hosts do not provide: a module may import only the contract and WASI 0.2"
         )));
@@ -115,6 +116,27 @@ pub fn check(file: &Path) -> Result<BuiltComponent, BuildError> {
         imports,
         exports,
     })
+}
+
+/// Whether an import has a function or a resource, which a host would have to provide. Other types need nothing.
+fn needs_definition(resolve: &Resolve, import: &WorldItem) -> bool {
+    match import {
+        WorldItem::Function(_) => true,
+        WorldItem::Type { id, .. } => is_resource(resolve, *id),
+        WorldItem::Interface { id, .. } => {
+            let interface = &resolve.interfaces[*id];
+            !interface.functions.is_empty() || interface.types.values().any(|id| is_resource(resolve, *id))
+        }
+    }
+}
+
+/// Whether a type is a resource, or another name for one.
+fn is_resource(resolve: &Resolve, id: TypeId) -> bool {
+    match resolve.types[id].kind {
+        TypeDefKind::Resource => true,
+        TypeDefKind::Type(wit_parser::Type::Id(original)) => is_resource(resolve, original),
+        _ => false,
+    }
 }
 
 /// The full names of interfaces, and the plain names of other items.

@@ -1,6 +1,7 @@
 //! Makes a component from a core Wasm module, which is what compilers for WASI preview 1 produce.
 //!
-//! Hosts take only components. The same file always gives the same component, so a repeated deployment changes nothing.
+//! Hosts take only components. One program always makes the same component from a file, so a repeated deployment changes
+//! nothing. Another version of the encoder or of the adapter makes another component.
 
 use anyhow::{Context, Result, bail, ensure};
 use wasi_preview1_component_adapter_provider::{
@@ -98,9 +99,10 @@ pub(crate) fn make_component(mut module: Vec<u8>) -> Result<Vec<u8>> {
         let is_reversible = linkage.exports.contains(&DOWNGRADE_EXPORT);
         embed_world(&mut module, is_reversible)?;
     }
-    let mut encoder = ComponentEncoder::default().validate(true).module(&module)?;
+    let mut encoder = ComponentEncoder::default();
+    encoder.validate(true).module(&module)?;
     if needs_adapter {
-        encoder = encoder.adapter(PREVIEW_1, PREVIEW_1_ADAPTER)?;
+        encoder.adapter(PREVIEW_1, PREVIEW_1_ADAPTER)?;
     }
     encoder.encode()
 }
@@ -112,7 +114,13 @@ fn embed_world(module: &mut Vec<u8>, is_reversible: bool) -> Result<()> {
     let mut resolve = Resolve::default();
     let package = resolve.push_str("machine.wit", CONTRACT)?;
     let world = resolve.select_world(&[package], Some(name))?;
-    wit_component::embed_component_metadata(module, &resolve, world, StringEncoding::UTF8)
+    wit_component::embed_component_metadata(
+        module,
+        &resolve,
+        world,
+        StringEncoding::UTF8,
+        /* canonical_names */ false,
+    )
 }
 
 #[cfg(test)]

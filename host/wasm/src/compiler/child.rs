@@ -85,6 +85,8 @@ pub(super) enum CompileFailure {
     TooComplex = 64,
     /// The module is refused as [`BadModule::Invalid`], with this text.
     Invalid,
+    /// The module is refused as [`BadModule::ForeignImport`], with this name.
+    ForeignImport,
     /// The memory limit was reached. In most cases Rust ends the process with SIGABRT instead.
     OutOfMemory,
     /// The compiled module has too many bytes.
@@ -98,9 +100,10 @@ pub(super) enum CompileFailure {
 }
 
 impl CompileFailure {
-    const ALL: [CompileFailure; 7] = [
+    const ALL: [CompileFailure; 8] = [
         CompileFailure::TooComplex,
         CompileFailure::Invalid,
+        CompileFailure::ForeignImport,
         CompileFailure::OutOfMemory,
         CompileFailure::TooLarge,
         CompileFailure::OtherEngine,
@@ -173,6 +176,7 @@ fn compile_task(input: &mut impl Read) -> Result<Vec<u8>, (CompileFailure, Strin
         _ if is_out_of_memory => (CompileFailure::OutOfMemory, String::new()),
         BadModule::TooComplex(why) => (CompileFailure::TooComplex, why),
         BadModule::Invalid(why) => (CompileFailure::Invalid, chain(&why)),
+        BadModule::ForeignImport { name, .. } => (CompileFailure::ForeignImport, name),
         BadModule::NotChecked(what, Some(why)) => (CompileFailure::Failed, format!("{what}: {}", chain(&why))),
         other => (CompileFailure::Failed, chain(&other)),
     })?;

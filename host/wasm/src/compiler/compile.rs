@@ -1,9 +1,12 @@
 //! Compiles a module's bytes, in this process or in one of its own, and decides whether the module or this host is the
 //! reason for a failure.
 
-use wasmparser::Validator;
+use telegraft_ports::ErrorWithAdvice;
+use wasmparser::{Validator, WasmFeatures};
 
-use super::{complexity::complexity_refusal, extend::extend, names::without_long_names};
+use super::{
+    complexity::complexity_refusal, extend::extend, foreign_imports::first_foreign_import, names::without_long_names,
+};
 use crate::{
     engine,
     inspect::{BadModule, source},
@@ -22,15 +25,18 @@ pub fn check_complexity(bytes: &[u8]) -> Result<(), BadModule> {
     }
 }
 
-/// Checks the complexity of a module's bytes, and passes them to `run_compiler`. With `restorable`, the module is first
-/// [extended](extend), and is compiled unchanged only if that fails. So only the module's own bytes decide whether it
-/// is refused, and why.
+/// Checks the complexity and the imports of a module, and passes its bytes to `run_compiler`. With `restorable`, the
+/// module is first [extended](extend), and is compiled unchanged only if that fails. So only the module's own bytes
+/// decide whether it is refused, and why.
 pub(crate) fn compile<T>(
     bytes: &[u8],
     restorable: bool,
     mut run_compiler: impl FnMut(&[u8]) -> wasmtime::Result<T>,
 ) -> Result<T, BadModule> {
     check_complexity(bytes)?;
+    if let Some(name) = first_foreign_import(bytes) {
+        return Err(BadModule::foreign_import(name));
+    }
     if restorable
         && let Some(extended) = extend(bytes)
         && let Ok(compiled) = run_compiler(&without_long_names(&extended))
@@ -41,6 +47,10 @@ pub(crate) fn compile<T>(
         // The validator sees only the bytes. If it accepts them and the engine does not, this host is the reason.
         match Validator::new_with_features(engine::PROPOSALS).validate_all(bytes) {
             Ok(_) => BadModule::NotChecked("the engine failed to compile it".to_owned(), Some(source(error))),
+            Err(invalid) if invalid.missing_wasm_feature() == Some(WasmFeatures::CM_ASYNC) => {
+                let advice = "Hosts have no async functions, streams or futures, so build for WASI 0.2";
+                BadModule::Invalid(source(ErrorWithAdvice::new(error, advice)))
+            }
             Err(_) => BadModule::Invalid(source(error)),
         }
     })

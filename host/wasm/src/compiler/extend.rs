@@ -4,8 +4,8 @@
 //! Fuel, traps and the depth at which a recursion ends are results, so the module's own functions must compile to the
 //! same instructions as without the parts. Therefore everything is appended, and no index changes. A core module with
 //! state gets a copy of each mutable global, and one function that saves to these copies or restores from them. No
-//! global and no memory becomes exported: Wasmtime assumes that exported ones may be the same, and would optimize their
-//! uses in another way.
+//! global and no memory becomes exported, and no module is instantiated once more: by these facts Wasmtime decides which
+//! of them may be the same, and it would optimize their uses in another way.
 
 use std::{borrow::Cow, collections::HashSet};
 
@@ -18,7 +18,7 @@ use wasm_encoder::{
 };
 use wasmparser::{
     BinaryReader, CanonicalFunction, ComponentCanonicalSectionReader, ExternalKind, FunctionBody, Instance,
-    InstanceSectionReader, Operator, Parser, Payload, ValidPayload, Validator, types::Types,
+    InstanceSectionReader, Operator, Parser, Payload, ValidPayload, Validator, WasmFeatures, types::Types,
 };
 
 use crate::{engine::PROPOSALS, restore::part_prefix};
@@ -73,7 +73,7 @@ struct CoreModuleState<'a> {
 /// component could keep state that no part restores. The component must be valid, so that it cannot refer to anything
 /// that is added.
 pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
-    let types = validated_types(bytes)?;
+    let types = validated_types(bytes, PROPOSALS)?;
     let mut component = Component::new();
     let sections = split_sections(bytes)?;
     // The state of each core module, and the module of each core instance that has one.
@@ -85,7 +85,7 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
         let mut extended = None;
         match *id {
             CORE_MODULE => {
-                let types = self::validated_types(content)?;
+                let types = validated_types(content, PROPOSALS)?;
                 let state = core_module_state(content, &types)?;
                 mutable_globals += state.globals.len();
                 let module_types = types.as_ref();
@@ -138,8 +138,8 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// The index spaces of a component or a core module.
-fn validated_types(bytes: &[u8]) -> Option<Types> {
-    let mut validator = Validator::new_with_features(PROPOSALS);
+pub(super) fn validated_types(bytes: &[u8], features: WasmFeatures) -> Option<Types> {
+    let mut validator = Validator::new_with_features(features);
     let mut last = None;
     for payload in Parser::new(0).parse_all(bytes) {
         if let ValidPayload::End(types) = validator.payload(&payload.ok()?).ok()? {

@@ -7,6 +7,7 @@ mod claims;
 mod compile;
 mod complexity;
 mod extend;
+mod foreign_imports;
 mod functions;
 mod names;
 mod process;
@@ -371,7 +372,7 @@ impl Compiler {
         self.link(digest, &component)
     }
 
-    /// Checks a compiled component's imports and exports against the contract, and connects it to the host's functions.
+    /// Checks a compiled component's exports and the types of its imports against the contract, and connects it to the host's functions.
     fn link(&self, digest: &Digest, component: &Component) -> Result<PreparedModule, BadModule> {
         let interfaces = check_world(&self.inner.engine, component, digest)?;
         let contract = interfaces.contract;

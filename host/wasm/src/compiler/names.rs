@@ -14,7 +14,7 @@ pub(super) fn without_long_names(component: &[u8]) -> Cow<'_, [u8]> {
         if let Payload::CustomSection(section) = payload
             && let KnownCustom::Name(names) = section.as_known()
             && has_long_name(names)
-            && let Some(last_letter) = bytes.to_mut().get_mut(section.data_offset() - 1)
+            && let Some(last_letter) = bytes.to_mut().get_mut(section.data_offset() as usize - 1)
         {
             *last_letter = b'-';
         }

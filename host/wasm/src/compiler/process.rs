@@ -152,6 +152,7 @@ impl CompilerProcess {
             None if status.success() => return Ok(output),
             Some(CompileFailure::TooComplex) => with_text(BadModule::TooComplex),
             Some(CompileFailure::Invalid) => with_text(|why| BadModule::Invalid(source(why))),
+            Some(CompileFailure::ForeignImport) => with_text(|name| BadModule::foreign_import(&name)),
             Some(CompileFailure::OutOfMemory) => self.memory_limit_error(),
             Some(CompileFailure::TooLarge) => {
                 BadModule::TooExpensive(format!("{} MiB of machine code", artifact_bytes_max(wasm.len()) >> 20))

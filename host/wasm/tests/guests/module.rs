@@ -44,7 +44,8 @@ impl Module {
         let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/modules/contract-0.1");
         let (package, _) = resolve.push_path(wit).expect("wit");
         let world = resolve.select_world(&[package], Some("state-machine")).expect("world");
-        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");
+        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)
+            .expect("metadata");
         ComponentEncoder::default().module(&core).and_then(|e| e.validate(true).encode()).expect("component")
     }
 

@@ -1,9 +1,12 @@
 //! Tests that invalid components are refused before anything is replicated, each for the right reason.
 
-use telegraft_ports::{Cause, cause::Limit};
-use telegraft_wasm::{BadModule, Contract};
+use telegraft_ports::{Cause, Digest, cause::Limit, chain};
+use telegraft_wasm::{BadModule, Contract, Guest, InstanceLimits, PreparedModule, label};
 
-use crate::module::{IDLE, Module, compiler};
+use crate::{
+    database::TestDatabase,
+    module::{IDLE, Module, compiler},
+};
 
 /// Whether a refusal has the right reason.
 type IsRight = fn(&BadModule) -> bool;
@@ -25,7 +28,7 @@ fn a_sound_module_is_described() {
 fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
     let sound = IDLE.build();
     let clock = r#"(component (import "wasi:clocks/wall-clock@0.3.0" (instance (export "now" (func (result u64))))))"#;
-    let later = r#"(component (import "telegraft:machine/store@9.0.0" (instance)))"#;
+    let later = r#"(component (import "telegraft:machine/store@9.0.0" (instance (export "execute" (func)))))"#;
     let hollow = r#"(component (instance $i) (export "telegraft:machine/machine@0.1.0" (instance $i)))"#;
     let describing = |describe| Module { describe, ..IDLE }.build();
     let named = |name| Module { name, ..IDLE }.build();
@@ -51,4 +54,71 @@ fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
         assert!(is_right(&refused), "case {number}: {refused:?}");
         assert!(!refused.is_host_failure(), "case {number}: every host refuses it");
     }
+}
+
+/// Prepares a component with these further definitions, whose calls reply with the number 7.
+fn prepare_with(definitions: &str) -> Result<PreparedModule, BadModule> {
+    let seven = r#"(core module $seven (func (export "next") (result i32) (i32.const 7)))
+        (core instance $other (instantiate $seven))"#;
+    let bytes = wasm(&include_str!("joined.wat").replace("{other}", &format!("{definitions} {seven}")));
+    compiler().prepare(&Digest::of(&bytes), || Ok(bytes)).expect("this host")
+}
+
+#[test]
+fn an_import_without_functions_and_resources_is_accepted() {
+    let record = r#"(type $point (record (field "x" u32))) (export "point" (type (eq $point)))"#;
+    for imports in [
+        r#"(import "tool:setup/nothing" (instance))"#.to_owned(),
+        format!(r#"(import "tool:setup/types" (instance {record}))"#),
+        format!(r#"(import "wasi:cli/types@0.3.0" (instance {record}))"#),
+        format!(r#"(import "outer" (instance (export "inner" (instance {record}))))"#),
+        // What `use tool:setup/types.{point}` in a world becomes.
+        format!(
+            r#"(import "tool:setup/types" (instance $types {record}))
+            (alias export $types "point" (type $point)) (import "point" (type (eq $point)))"#
+        ),
+        // Only the outermost component imports from the host.
+        r#"(component (import "function" (func)))"#.to_owned(),
+    ] {
+        let module = prepare_with(&imports).unwrap_or_else(|bad| panic!("{imports}: {}", chain(&bad)));
+        let mut guest = Guest::instantiate(&module, InstanceLimits::DEFAULT, label("a", "1"), None).unwrap();
+        let reply = TestDatabase::with("").apply(&mut guest, "", "");
+        assert_eq!(reply.as_deref(), Ok(&7_u32.to_le_bytes()[..]), "{imports}");
+    }
+}
+
+#[test]
+fn an_import_that_needs_a_definition_is_refused_before_the_compiler_sees_it() {
+    // The engine would refuse this memory with another error.
+    let shared_memory = "(core module (memory 1 1 shared))";
+    for (name, import) in [
+        ("function", "(func)"),
+        ("handle", "(type (sub resource))"),
+        ("library", "(core module)"),
+        ("part", "(component)"),
+        ("tool:setup/functions", r#"(instance (export "run" (func)))"#),
+        ("tool:setup/resources", r#"(instance (export "handle" (type (sub resource))))"#),
+        ("outer", r#"(instance (export "inner" (instance (export "run" (func)))))"#),
+        ("telegraft:machine/log@0.2.0", r#"(instance (export "write" (func)))"#),
+    ] {
+        let refusal = prepare_with(&format!(r#"(import "{name}" {import}) {shared_memory}"#)).err();
+        assert!(matches!(&refusal, Some(BadModule::ForeignImport { name: found, .. }) if found == name), "{refusal:?}");
+    }
+}
+
+#[test]
+fn a_component_for_wasi_0_3_is_told_to_use_0_2() {
+    let stdout = r#"(import "wasi:cli/stdout@0.3.0" (instance
+        (type $bytes (stream u8)) (export "write-via-stream" (func (param "data" $bytes)))))"#;
+    for definitions in [stdout, "(type (stream u8))", "(type (future))", "(type (func async))"] {
+        let refusal = chain(&prepare_with(definitions).err().expect("a refusal"));
+        assert!(refusal.contains("build for WASI 0.2"), "{definitions}: {refusal}");
+    }
+}
+
+/// The component model has made this rule after the release 0.6.0, whose hosts accepted such a component.
+#[test]
+fn the_refusal_of_names_that_differ_only_in_hyphens_has_both_names() {
+    let refusal = chain(&prepare_with(r#"(type (enum "log-in" "login"))"#).err().expect("a refusal"));
+    assert!(refusal.contains("`login` conflicts with previous") && refusal.contains("`log-in`"), "{refusal}");
 }

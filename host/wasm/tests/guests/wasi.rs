@@ -33,7 +33,7 @@ fn build_with_imports(imports: &str, start: &str, call: &str) -> Vec<u8> {
     resolve.push_str("machine.wit", include_str!("../../../../tests/modules/contract-0.1/machine.wit")).unwrap();
     let package = resolve.push_str("imports.wit", imports).unwrap();
     let world = resolve.select_world(&[package], Some("module")).unwrap();
-    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).unwrap();
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false).unwrap();
     ComponentEncoder::default().module(&core).unwrap().encode().unwrap()
 }
 

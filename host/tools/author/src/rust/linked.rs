@@ -35,7 +35,7 @@ pub(super) struct LinkedModule<'a> {
     /// The custom sections by their names.
     pub custom: BTreeMap<&'a str, &'a [u8]>,
     /// The offset of the code section's content, from which debug information counts addresses.
-    pub code_start: usize,
+    pub code_start: u64,
 }
 
 impl<'a> LinkedModule<'a> {
@@ -80,10 +80,8 @@ impl<'a> LinkedModule<'a> {
                         if let DataKind::Active { offset_expr, .. } = segment.kind
                             && let Operator::I32Const { value } = offset_expr.get_operators_reader().read()?
                         {
-                            linked.data.push((
-                                value.cast_unsigned(),
-                                segment.range.end - segment.data.len()..segment.range.end,
-                            ));
+                            let end = segment.range.end as usize;
+                            linked.data.push((value.cast_unsigned(), end - segment.data.len()..end));
                         }
                     }
                 }
@@ -119,7 +117,7 @@ impl<'a> LinkedModule<'a> {
 }
 
 /// The functions that a body refers to, each with the offset of the instruction in the module.
-pub(super) fn callees(body: &FunctionBody<'_>) -> Result<Vec<(u32, usize)>> {
+pub(super) fn callees(body: &FunctionBody<'_>) -> Result<Vec<(u32, u64)>> {
     use Operator::{Call, RefFunc, ReturnCall};
     let mut callees = Vec::new();
     for operator in body.get_operators_reader()?.into_iter_with_offsets() {

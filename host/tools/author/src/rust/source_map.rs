@@ -152,7 +152,7 @@ fn trait_method(mangled: &str) -> Option<String> {
 /// The debug information of a module. Instructions are given by their offsets in the module.
 pub(super) struct SourceMap<'a> {
     context: Context<EndianSlice<'a, LittleEndian>>,
-    code_start: usize,
+    code_start: u64,
 }
 
 impl<'a> SourceMap<'a> {
@@ -161,8 +161,8 @@ impl<'a> SourceMap<'a> {
     }
 
     /// The frames of an instruction, the innermost first, without those whose owner is [`Owner::Other`].
-    fn frames(&self, at: usize) -> Result<Vec<Frame>, gimli::Error> {
-        let mut found = self.context.find_frames((at - self.code_start) as u64).skip_all_loads()?;
+    fn frames(&self, at: u64) -> Result<Vec<Frame>, gimli::Error> {
+        let mut found = self.context.find_frames(at - self.code_start).skip_all_loads()?;
         let mut frames = Vec::new();
         while let Some(frame) = found.next()? {
             let Some((function, location)) = frame.function.zip(frame.location) else { continue };
@@ -175,7 +175,7 @@ impl<'a> SourceMap<'a> {
     }
 
     /// Whose code an instruction is, for a message: a crate or a file of the author.
-    pub(super) fn owner(&self, at: usize) -> Result<String, gimli::Error> {
+    pub(super) fn owner(&self, at: u64) -> Result<String, gimli::Error> {
         Ok(match self.frames(at)?.first() {
             Some(Frame { owner: Owner::Crate(name), .. }) => format!("the crate {name}"),
             frame => frame.and_then(Frame::display_text).unwrap_or_else(|| "a dependency".to_owned()),
@@ -183,7 +183,7 @@ impl<'a> SourceMap<'a> {
     }
 
     /// The author's frames of an instruction, the outermost first. With `exact`, none unless all have their lines.
-    pub(super) fn author_frames(&self, at: usize, exact: bool) -> Result<Vec<String>, gimli::Error> {
+    pub(super) fn author_frames(&self, at: u64, exact: bool) -> Result<Vec<String>, gimli::Error> {
         let frames = self.frames(at)?;
         if exact && frames.iter().any(|frame| frame.line.is_none()) {
             return Ok(Vec::new());
@@ -192,7 +192,7 @@ impl<'a> SourceMap<'a> {
     }
 
     /// Begins the table of the function whose body begins at this offset.
-    pub(super) fn start_line_table(&self, at: usize) -> Result<LineTable, gimli::Error> {
+    pub(super) fn start_line_table(&self, at: u64) -> Result<LineTable, gimli::Error> {
         let (name, is_authors) = match self.frames(at)?.pop() {
             Some(Frame { function, owner: Owner::Crate(_), .. }) => (function, false),
             frame => frame.as_ref().and_then(Frame::display_text).map(|name| (name, true)).unwrap_or_default(),

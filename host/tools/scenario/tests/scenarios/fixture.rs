@@ -40,7 +40,8 @@ impl Fixture {
         let wit = include_str!("../../../../../tests/modules/contract-0.1/machine.wit");
         let package = resolve.push_source("machine.wit", wit).expect("wit");
         let world = resolve.select_world(&[package], Some("state-machine")).expect("world");
-        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");
+        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)
+            .expect("metadata");
         ComponentEncoder::default().module(&core).and_then(|e| e.validate(true).encode()).expect("component")
     }
 }
