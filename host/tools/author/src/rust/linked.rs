@@ -69,7 +69,7 @@ impl<'a> LinkedModule<'a> {
                         }
                     }
                 }
-                Payload::CodeSectionStart { range, .. } => linked.code_start = range.start,
+                Payload::CodeSectionStart { unchecked_range, .. } => linked.code_start = unchecked_range.start,
                 Payload::CodeSectionEntry(body) => {
                     let function = |type_index| Function { type_index, code: Code::Body(body) };
                     linked.functions.extend(type_indexes.next().map(function));
