@@ -76,16 +76,20 @@ impl Probe {
 
     /// Builds the component.
     pub fn build(&self) -> Vec<u8> {
-        let mut core = self.core();
-        let mut resolve = Resolve::default();
-        let wit = include_str!("../../../../tests/modules/contract-0.1/machine.wit");
-        let package = resolve.push_source("machine.wit", wit).expect("wit");
         let world = if self.downgrade.is_empty() { "state-machine" } else { "reversible-state-machine" };
-        let world = resolve.select_world(&[package], Some(world)).expect("world");
-        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)
-            .expect("metadata");
-        ComponentEncoder::default().module(&core).and_then(|e| e.validate(true).encode()).expect("component")
+        component(self.core(), world)
     }
+}
+
+/// Makes a component from a core module that implements this world of the first contract.
+pub fn component(mut core: Vec<u8>, world: &str) -> Vec<u8> {
+    let mut resolve = Resolve::default();
+    let wit = include_str!("../../../../tests/modules/contract-0.1/machine.wit");
+    let package = resolve.push_source("machine.wit", wit).expect("wit");
+    let world = resolve.select_world(&[package], Some(world)).expect("world");
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8, /* canonical_names */ false)
+        .expect("metadata");
+    ComponentEncoder::default().module(&core).and_then(|e| e.validate(true).encode()).expect("component")
 }
 
 /// A machine, and the number of entries that it has applied.
