@@ -1,8 +1,9 @@
-//! A cluster's backup has each module once, however many machines use it.
+//! A cluster's backup has each module once, however many machines use it, and tells whether a program runs them all.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use telegraft_modules::{CHAT, KV};
 use telegraft_proto::v1::BackupMachine;
@@ -30,9 +31,13 @@ fn copies(file: &[u8], module: &[u8]) -> Vec<usize> {
     (0..file.len()).filter(|at| file[*at..].starts_with(module)).collect()
 }
 
-fn entry_name(module: &[u8]) -> String {
+fn digest_of(module: &[u8]) -> String {
     let digits: Vec<String> = Sha256::digest(module).iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("modules/{}.wasm", digits.concat())
+    digits.concat()
+}
+
+fn entry_name(module: &[u8]) -> String {
+    format!("modules/{}.wasm", digest_of(module))
 }
 
 async fn run(cluster: &Cluster, line: &str) -> Result<Ran> {
@@ -111,5 +116,48 @@ async fn a_damaged_or_missing_module_is_named_and_machines_are_rescued_as_the_ma
                   telegraft restore machines/2.tar --into rescued";
     succeed(&cluster, rescue).await?;
     check_copy_of_b(&cluster, "rescued").await?;
+    cluster.passed()
+}
+
+/// A type section with `enum { log-in, login }`. Hosts up to 0.6.0 accepted these two names, which now count as equal.
+const EQUAL_NAMES: &[u8] = b"\x07\x10\x01\x6d\x02\x06log-in\x05login";
+
+/// Makes the backup of a machine in `folder` look as if an earlier release had accepted `module`, and activated it.
+fn add_active_module(folder: &Path, module: &[u8]) -> Result<()> {
+    let digest = digest_of(module);
+    let description = folder.join("backup.json");
+    let mut info: Value = serde_json::from_slice(&fs::read(&description)?)?;
+    let entry = json!({ "name": entry_name(module), "bytes": module.len(), "sha256": digest });
+    info["files"].as_array_mut().context("the description has no files")?.push(entry);
+    info["module"] = "shop 1.2.0".into();
+    info["state"]["module_digest"] = digest.into();
+    fs::write(description, info.to_string())?;
+    Ok(fs::write(folder.join(entry_name(module)), module)?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_check_before_an_upgrade_starts_every_module_and_names_one_that_does_not_run() -> Result<()> {
+    let cluster = start_with_one_module().await?;
+    let folder = cluster.folder()?;
+    fs::write(folder.join("chat.wasm"), CHAT)?;
+    succeed(&cluster, "telegraft template set 'room/*' --module chat.wasm").await?;
+    let line = "telegraft backup - --compress zstd | telegraft --json backup verify - --modules";
+    let checked = run(&cluster, line).await?.json()?;
+    let modules = checked["modules"].as_array().context("no modules")?;
+    let find =
+        |module| modules.iter().find(|found| found["digest"] == digest_of(module)).context("a module is missing");
+    assert_eq!(find(KV)?["active_in"], json!(["a", "b", "main"]));
+    assert_eq!((&find(CHAT)?["in_records"], &find(CHAT)?["machines"]), (&json!(true), &json!([])));
+    ensure!(modules.len() == 2 && modules.iter().all(|found| found["module"].is_string()), "{checked}");
+
+    succeed(&cluster, "telegraft backup a.tar --machine a && tar xf a.tar").await?;
+    let refused_module = [KV, EQUAL_NAMES].concat();
+    add_active_module(&folder, &refused_module)?;
+    succeed(&cluster, "tar cf old.tar backup.json machine.db modules/*.wasm").await?;
+    let refused = run(&cluster, "telegraft backup verify old.tar --modules").await?;
+    let named = format!("shop 1.2.0 ({}), active in a:", &digest_of(&refused_module)[..12]);
+    for part in ["does not run 1 of the backup's 2 modules", &named, "`login` conflicts with"] {
+        ensure!(refused.code == 1 && refused.stderr.contains(part), "{part}: {refused:?}");
+    }
     cluster.passed()
 }

@@ -5,6 +5,7 @@
 //! | `write`, `cluster` | writing a backup, and one of many machines |
 //! | `show`, `list` | what a backup contains, and what scheduled backups can restore |
 //! | `verify` | the check of a backup, or of all in a location |
+//! | `modules` | whether this program runs the modules in a backup |
 //! | `reading` | keeps hosts from removing the backups that a command reads |
 //! | `choice` | the flags that choose among scheduled backups |
 //! | `failures` | the texts of errors |
@@ -22,6 +23,7 @@ mod cluster;
 mod failures;
 pub mod init;
 mod list;
+mod modules;
 mod moment;
 pub mod projects;
 pub mod reading;
@@ -122,6 +124,10 @@ enum BackupCommand {
         /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input. Also the place that
         /// `backups.folder` names, or a machine's folder in it
         file: PathBuf,
+        /// Check whether this program runs every module in one backup, by compiling and starting it. Do that with the new
+        /// program before an upgrade
+        #[arg(long)]
+        modules: bool,
     },
 }
 
@@ -178,7 +184,8 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
             inspect(&Backup::open(file, false).await.map_err(restore_failure)?, &target.machine, output).await
         }
         (Some(BackupCommand::List { folder }), _) => list::run(folder, output).await,
-        (Some(BackupCommand::Verify { file }), _) => verify::run(file, output).await,
+        (Some(BackupCommand::Verify { file, modules: true }), _) => modules::run(file, output).await,
+        (Some(BackupCommand::Verify { file, modules: false }), _) => verify::run(file, output).await,
         (None, Some(file)) => {
             let source = args.from.as_deref().map_or(Source::Hosts { target, survivor: args.survivor }, Source::File);
             if args.from.is_some() && !target.machine.is_empty() {
