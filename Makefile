@@ -163,6 +163,16 @@ upgrade-check: setup-node setup-venv programs ## Upgrade hosts of the previous r
 	$(if $(PREVIOUS),,CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE) $(TARGET_DIR))
 	tests/releases/upgrade.py $(or $(PREVIOUS),$(BUILT_RELEASE)) $(BIN)/telegraft $(ARGS)
 
+NEWEST_ENGINES := $(abspath $(TARGET_DIR))/newest-engines
+WITH_NEWEST_ENGINES = CARGO_TARGET_DIR=$(abspath $(TARGET_DIR)) $(MAKE) --directory $(NEWEST_ENGINES)
+
+.PHONY: engines-check
+engines-check: setup ## Build a copy with the newest Wasmtime and SQLite; run the hostile modules and the comparison with plain SQLite
+	rm -rf $(NEWEST_ENGINES)
+	CARGO=$(CARGO) tools/newest-engines $(NEWEST_ENGINES)
+	$(WITH_NEWEST_ENGINES) test IN=cluster ONLY=hostile::
+	$(WITH_NEWEST_ENGINES) test IN=machine ONLY=plain_sqlite::
+
 .PHONY: raft-scripts
 raft-scripts: announce ## Run interaction scripts against the consensus core: make raft-scripts SCRIPTS=DIR
 	@test -n "$(SCRIPTS)" || { echo "Name the folder of the scripts: make raft-scripts SCRIPTS=DIR" >&2; exit 2; }
