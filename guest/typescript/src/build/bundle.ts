@@ -61,6 +61,16 @@ export const withoutNode: Plugin = {
   },
 };
 
+/** Keeps the encodings of old web pages out of `URL`. */
+const urlsInUtf8: Plugin = {
+  name: "urls",
+  setup(bundler) {
+    bundler.onResolve({ filter: /^@exodus\/bytes\/(encoding|whatwg)\.js$/ }, ({ importer }) =>
+      packageOf(importer) === "whatwg-url" ? { path: `${LIBRARY}engine/url-encoding.ts` } : undefined,
+    );
+  },
+};
+
 interface RawBundle extends Bundle {
   /** The bundled files. For one with a source map of its own, `map` has the files that it was made from instead. */
   files: string[];
@@ -93,7 +103,7 @@ async function bundleWith(main: string, globals: string[]): Promise<RawBundle> {
     metafile: true,
     write: false,
     logLevel: "error",
-    plugins: [withoutNode],
+    plugins: [withoutNode, urlsInUtf8],
   }).catch((error: Partial<BuildFailure>) => {
     noteRead(error.errors?.flatMap(({ location }) => location?.file ?? []) ?? []);
     throw error.errors ? new Mistake("the sources cannot be bundled") : error;

@@ -30,7 +30,7 @@ const FILES: [(&str, &str); 10] = [
 
 /// The packages that [`PROBE`] uses.
 const PACKAGES: [&str; 6] =
-    ["dayjs@1.11.23", "decimal.js@10.6.0", "luxon@3.7.2", "@types/luxon@3.7.6", "uuid@14.0.3", "zod@4.7.4"];
+    ["dayjs@1.12.1", "decimal.js@10.6.0", "luxon@3.7.2", "@types/luxon@3.7.7", "uuid@14.0.3", "zod@4.7.4"];
 
 /// The cases of [`PROBE`] that fail at their own line, and a part of the rejection or of the log.
 const LOCATED: [(&str, &str); 16] = [
@@ -158,6 +158,7 @@ fn check_globals(rig: &mut Rig, replica: &mut Rig) -> Result<()> {
         ("clone", "5"),
         ("packages", "2023-11-15 0.3 EUR"),
         ("valid", "true false"),
+        ("url", "https://xn--bcher-kva.example/a%20b?q=%C3%A9%20%27%22%F0%9F%98%80%EF%BF%BD%7F%41~#%C3%A9 x:?'%3C"),
         ("json", r#"{"small":7,"large":"9007199254740993"}"#),
         ("ids", "false"),
     ] {

@@ -19,8 +19,8 @@ const FILES: [(&str, &str); 4] = [
 
 const PACKAGES: [&str; 6] = [
     "@date-fns/tz@1.5.0",
-    "@types/luxon@3.7.6",
-    "dayjs@1.11.23",
+    "@types/luxon@3.7.7",
+    "dayjs@1.12.1",
     "luxon@3.7.2",
     "rrule@2.8.1",
     "temporal-polyfill@1.0.9",

@@ -88,6 +88,7 @@ const cases: Record<string, (store: Store, context: Context) => unknown> = {
   json: (store) => text(JSON.stringify(store.first("SELECT 7 AS small, 9007199254740993 AS large"))),
   ids: (_store, context) => text(context.ids().next().value === context.ids().next().value),
   notes: (store) => text(store.rows("SELECT text FROM notes").rows.join(";")),
+  url: () => text(new URL("https://bücher.example/a b?q=é '\"😀\ud800\x7f%41~#é"), new URL("x:?'<")),
   valid: () => text(...["https://a.example/?b=1", "no link"].map((link) => Order.safeParse({ seats: 1, link }).success)),
 };
 
