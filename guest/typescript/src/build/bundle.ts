@@ -172,7 +172,8 @@ export async function bundle(main: string, isStrict = false): Promise<Bundle> {
   bundled.warnings.forEach((warning) => console.error(warning));
   // A comment names each file, and `instrument` splits the bundle there.
   // The map lacks a package's file that has a map of its own. That would count as part of the file before it, perhaps the author's.
-  const sources = [...new Set([...bundled.map.sources, ...bundled.files.filter((file) => packageOf(file))])];
+  // The mappings refer to `sources` by index, so that list only grows. It has a file twice if a package is bundled in two forms.
+  const sources = [...bundled.map.sources, ...bundled.files.filter((file) => packageOf(file))];
   const names = new Map(sources.map((file) => [file, named(file)]));
   const code = bundled.code.replace(/^\/\/ (.+)$/gm, (_, file: string) => `// ${names.get(file) ?? file}`);
   return { code, map: { ...bundled.map, sources: sources.map(named) }, imports };

@@ -3,6 +3,7 @@
 
 import { parse, type AnyNode, type Function, type Node } from "acorn";
 
+import { ENTER, LEAVE, stepOf } from "../engine/counters.js";
 import { isOwn, origin, packageOf, type Places } from "../engine/places.js";
 import type { SourceMap } from "./bundle.js";
 import { Mistake } from "./mistake.js";
@@ -12,9 +13,6 @@ import { Mistake } from "./mistake.js";
  * long others have run before it.
  */
 const FIRST_STEPS = { loop: 0, function: 200, inPackage: 1_000 };
-
-const ENTER = "try{if(++$telegraft.depth>$telegraft.deep)$telegraft.deeper();";
-const LEAVE = "}finally{$telegraft.depth--}";
 
 const LOOPS = ["ForStatement", "ForInStatement", "ForOfStatement", "WhileStatement", "DoWhileStatement"];
 const FUNCTIONS = ["FunctionDeclaration", "FunctionExpression", "ArrowFunctionExpression"];
@@ -135,7 +133,7 @@ function insertionsFor(code: string, places: Places): { insertions: Insertion[];
           continue;
         }
         const site = sites.push(!part.isOwn ? null : isFunction ? "" : placeOf(node)) - 1;
-        const step = `if(--$telegraft${site}<0)$telegraft${site}=$telegraft.step(${site});`;
+        const step = stepOf(site);
         const isBlock = child.type === "BlockStatement";
         // A generator leaves its function without ending it.
         const [before, after] = isFunction && !(node as Function).generator ? [ENTER + step, LEAVE] : [step, ""];

@@ -1,10 +1,14 @@
 // Says where the author's code is, before a limit ends the call: the engine cannot say anything afterwards. The build adds the
 // counters for this to the author's functions and loops, and to the loops of packages (`build/instrument.ts`).
+//
+// A report runs in the middle of the author's code, at a moment that depends on how long that has run. So it throws nothing, runs
+// none of the author's hooks for stacks, and leaves their settings as they were.
 
 import { isInCall } from "../entry.js";
 import { UsageError } from "../failure.js";
 import { shortcuts } from "../shortcuts.js";
 import type { Level } from "../types.js";
+import { withoutCounters } from "./counters.js";
 import { Slot, mailbox } from "./mailbox.js";
 import { origin, translate, type Places } from "./places.js";
 
@@ -55,6 +59,25 @@ const AUTHORS_FRAME = /^ {4}at .*:\d+\)?$/m;
 /** The index of each case of `level` in `wit/machine.wit`. */
 const LEVELS: Record<Level, number> = { debug: 0, info: 1, warn: 2, error: 3 };
 
+/** A setting of the engine's stacks. */
+interface StackSetting {
+  get(): unknown;
+  set(value: unknown): void;
+}
+
+/** The engine's own accessors of a property of `Error`, which work even after a package has replaced or frozen the property. */
+function stackSetting(name: string): StackSetting {
+  const { get, set } = Object.getOwnPropertyDescriptor(Error, name)!;
+  return { get: get!.bind(Error), set: set!.bind(Error) };
+}
+
+const framesLimit = stackSetting("stackTraceLimit");
+const stackFormatter = stackSetting("prepareStackTrace");
+
+// The author's code may replace the globals.
+const EngineError = Error;
+const { min } = Math;
+
 /** The last interval of each site that has had one. */
 let intervals: number[] = [];
 /** As far as `step` has seen them: the steps of the top level, and the author's steps since the last collection. */
@@ -65,6 +88,8 @@ let handlerFrame = "";
 let position = "";
 /** The stack of that position, before its translation. */
 let reported: string | undefined;
+/** Whether a report is running. A built-in function that it calls may be a polyfill, which has counters too. */
+let isReporting = false;
 
 /** Writes to the host's log. At the top level there is no host yet. */
 export function log(level: Level, text: string): void {
@@ -74,9 +99,13 @@ export function log(level: Level, text: string): void {
   }
 }
 
-/** The stack of an error, in the author's files. */
+/** The stack of an error, in the author's files. Empty if the author's code has made it unreadable. */
 export function stackOf(error: Error): string {
-  return translate($telegraft, String(error.stack ?? ""));
+  try {
+    return translate($telegraft, String(error.stack ?? ""));
+  } catch {
+    return "";
+  }
 }
 
 /** A text with a stack. If that has no line of the author's, the last known position is added. */
@@ -89,17 +118,45 @@ function reportPosition(frames: string): void {
   log("debug", `telegraft:at\n${frames}`);
 }
 
-function report(framesMax = REPORT_FRAMES_MAX): void {
-  if (!isInCall()) {
+/** Reports the running stack, or only the `place` of a loop, which costs much less. */
+function report(framesMax = REPORT_FRAMES_MAX, place?: string): void {
+  if (isReporting || !isInCall()) {
     return;
   }
-  Error.stackTraceLimit = framesMax;
-  const here = new Error();
-  Error.stackTraceLimit = ERROR_FRAMES_MAX;
-  if (here.stack !== reported) {
-    reported = here.stack;
-    const frames = stackOf(here);
+  isReporting = true;
+  try {
+    if (place) {
+      reported = undefined;
+      reportPosition(`    at ${place}\n${handlerFrame}`);
+    } else {
+      reportStack(runningStack(framesMax));
+    }
+  } catch {
+    // Memory has run out, or a replaced built-in function has failed. The call goes on, and the host keeps the last position.
+  }
+  isReporting = false;
+}
+
+function reportStack(stack: string): void {
+  if (stack !== reported) {
+    reported = stack;
+    const frames = translate($telegraft, stack);
     reportPosition(AUTHORS_FRAME.test(frames) ? frames : `${frames}\n${handlerFrame}`);
+  }
+}
+
+/** The running stack in the engine's own format. */
+function runningStack(framesMax: number): string {
+  const authorsLimit = framesLimit.get();
+  const authorsFormatter = stackFormatter.get();
+  // This function's own frame is one more.
+  framesLimit.set(framesMax + 1);
+  stackFormatter.set(undefined);
+  try {
+    return new EngineError().stack ?? "";
+  } finally {
+    framesLimit.set(authorsLimit);
+    stackFormatter.set(authorsFormatter);
   }
 }
 
@@ -148,9 +205,8 @@ $telegraft.step = (site) => {
       throw new UsageError("the top level of a file does not end");
     }
   } else if (place && interval === 0) {
-    // A loop begins, and one iteration may take all the fuel. Without a stack, this costs little.
-    reported = undefined;
-    reportPosition(`    at ${place}\n${handlerFrame}`);
+    // A loop begins, and one iteration may take all the fuel.
+    report(0, place);
   } else {
     report(place === null ? PACKAGE_FRAMES_MAX : REPORT_FRAMES_MAX);
   }
@@ -158,19 +214,25 @@ $telegraft.step = (site) => {
     counted = 0;
     collectGarbage();
   }
-  return (intervals[site] = Math.min(interval * 8 || (place ? STEPS_FIRST : STEPS_MAX / 8), STEPS_MAX));
+  return (intervals[site] = min(interval * 8 || (place ? STEPS_FIRST : STEPS_MAX / 8), STEPS_MAX));
 };
 
 $telegraft.deeper = () => {
   if ($telegraft.depth > DEPTH_MAX) {
     throw new RangeError(`Maximum call stack size exceeded: a recursion is more than ${DEPTH_MAX} calls deep`);
   }
-  $telegraft.deep = Math.min($telegraft.deep * 2, DEPTH_MAX);
+  $telegraft.deep = min($telegraft.deep * 2, DEPTH_MAX);
   report();
 };
 
 // The rows of a statement could use up the call's fuel.
 mailbox[Slot.reportManyValues] = report;
+
+// Some packages compile the sources of their functions again with `new Function`, where the counters are not in scope.
+const sourceOf = Function.prototype.call.bind(Function.prototype.toString);
+Function.prototype.toString = function toString(this: object): string {
+  return withoutCounters(sourceOf(this));
+};
 
 Error.stackTraceLimit = ERROR_FRAMES_MAX;
 beginCall();

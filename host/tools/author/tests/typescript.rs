@@ -15,11 +15,12 @@ use crate::rig::{CallOutcome, EPOCH_US, Rig, build, component, edit, is_read, js
 const PROBE: &str = include_str!("typescript/module.ts");
 
 /// The files of the project with [`PROBE`].
-const FILES: [(&str, &str); 10] = [
+const FILES: [(&str, &str); 11] = [
     ("statements.json", include_str!("statements.json")),
     ("module.ts", PROBE),
     ("calls.ts", include_str!("typescript/calls.ts")),
     ("forms.ts", include_str!("typescript/forms.ts")),
+    ("positions.ts", include_str!("typescript/positions.ts")),
     ("released.ts", include_str!("typescript/released.ts")),
     ("shortcuts.ts", include_str!("typescript/shortcuts.ts")),
     ("module.test.ts", include_str!("typescript/module.test.ts")),
@@ -219,6 +220,23 @@ fn check_shortcuts(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
+/// Runs the checks of `typescript/positions.ts`.
+fn check_positions(rig: &mut Rig) -> Result<()> {
+    for (case, expected) in [
+        ("withLimit", "500600 3"),
+        ("withFormatter", "500600 0 true"),
+        ("withReadOnlyLimit", "500600"),
+        ("withOtherError", "500600"),
+        ("withBrokenMethod", "500600"),
+        ("withSourceCompiled", "500600 false"),
+        ("withPackageTwice", "500600 60"),
+    ] {
+        let text = answer(rig, "Look", case)?;
+        ensure!(text == expected, "{case}: {text}");
+    }
+    Ok(())
+}
+
 /// The fuel of a write of the poll's service that succeeds.
 fn fuel_of_write(rig: &mut Rig, name: &str, request: &str) -> Result<u64> {
     let method = rig.method(name).with_context(|| format!("no method {name}"))?;
@@ -341,6 +359,7 @@ fn a_module_in_typescript_explains_its_mistakes() -> Result<()> {
     check_files(&mut rig)?;
     check_lists(&mut rig)?;
     check_shortcuts(&mut rig)?;
+    check_positions(&mut rig)?;
     check_mistakes(&mut rig)?;
     check_builds(&project)
 }

@@ -9,6 +9,7 @@ import { z } from "zod";
 import { buy, handlers, hear, tell } from "./calls.js";
 import config from "./config.json";
 import { differences } from "./forms.js";
+import { POSITION_CHECKS } from "./positions.js";
 import "./released.js";
 import { SHORTCUT_CHECKS } from "./shortcuts.js";
 import { Module, files, type Context, type Fields, type Store } from "./.telegraft/index.js";
@@ -93,6 +94,9 @@ const cases: Record<string, (store: Store, context: Context) => unknown> = {
 };
 
 function run(store: Store, context: Context, { name }: Case): { text?: string } {
+  if (name in POSITION_CHECKS) {
+    return text(...POSITION_CHECKS[name]());
+  }
   if (name in SHORTCUT_CHECKS) {
     return text(...SHORTCUT_CHECKS[name](store, context).slice(0, 5), "checked");
   }

@@ -239,7 +239,7 @@ function differencesAfterPatches(store: Store): string[] {
   Reflect.set(Error, "prepareStackTrace", queryAgain);
   compare("stack", outcomeOf(last), shown({ odd: 1000n, b: 2n, c: 3n }));
   Reflect.set(Error, "prepareStackTrace", undefined);
-  compare("limit", outcomeWith(Error, "stackTraceLimit", { value: 1 }, last), "TypeError : 'stackTraceLimit' is read-only");
+  compare("limit", outcomeWith(Error, "stackTraceLimit", { value: 1 }, last), shown({ odd: 1000n, b: 2n, c: 3n }));
 
   const [, inPieces] = longTexts();
   const measured = () => store.first(String("SELECT length(?) AS size"), inPieces);
