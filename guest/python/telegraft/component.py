@@ -13,20 +13,19 @@ import sys
 import componentize_py_runtime
 import componentize_py_types
 import telegraft_description
-from wit_world import exports
-from wit_world.exports.machine import Description
-from wit_world.imports import alarms, calls, events, log, settings, store, types
+from wit_world.exports.telegraft import machine_v0_2 as exports
+from wit_world.imports.telegraft.machine_v0_2 import alarms, calls, events, log, settings, store, types
 
 from . import Caller, Context, Failure, Store, StoreError, codec, entry, loader, outputs, positions, snapshot
 from .calls import writes
 
 # Only in the world of a module that imports `telegraft.files`.
 with contextlib.suppress(ImportError):
-    from wit_world.imports import files
+    from wit_world.imports.telegraft.machine_v0_2 import files
 
 # Only in the world of a module that imports `telegraft.replies`, `telegraft.continuity` or `telegraft.tokens`.
 with contextlib.suppress(ImportError):
-    from wit_world.imports import continuity, replies, tokens
+    from wit_world.imports.telegraft.machine_v0_2 import continuity, replies, tokens
 
 _ERROR_KINDS = {
     store.Error_Constraint: "constraint",
@@ -222,12 +221,13 @@ def _answer_with(answer, context, *arguments, is_read=False):
             output.finish()
 
 
+@exports.machine.guest
 class Machine(exports.Machine):
     """The exported interface."""
 
     def describe(self):
         module = project.module
-        return Description(module.name, module.version, module.schema, module.service)
+        return exports.machine.Description(module.name, module.version, module.schema, module.service)
 
     def init(self, ctx, from_schema):
         _answer_with(project.module.init, ctx, from_schema)
@@ -237,6 +237,18 @@ class Machine(exports.Machine):
 
     def query(self, ctx, method, request):
         return _answer_with(project.module.read, ctx, method, request, is_read=True)
+
+
+class _Downgrade:
+    """The interface that only a module with a downgrade exports, in a world such as `reversible-state-machine`."""
+
+    def downgrade(self, ctx, to_schema):
+        _answer_with(project.module.downgrade, ctx, to_schema)
+
+
+# The build guesses the world, and a wrong guess must succeed too. The build then runs again.
+if hasattr(exports, "downgrade"):
+    exports.downgrade.guest(_Downgrade)
 
 
 def _rehearse(module):
@@ -300,13 +312,8 @@ finally:
     _tell_build("notes", "".join(f"{note}\n" for note in loader.notes))
 
 if project.module.is_reversible:
-
-    class Downgrade(exports.Downgrade):
-        """The interface that only such a module exports: the world is `reversible-state-machine`."""
-
-        def downgrade(self, ctx, to_schema):
-            _answer_with(project.module.downgrade, ctx, to_schema)
-
+    # By this name, the build knows which world the module needs.
+    Downgrade = _Downgrade
 
 _reporter.begin()
 snapshot.settle()

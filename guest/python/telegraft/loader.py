@@ -9,6 +9,7 @@ import dis
 import importlib
 import os
 import sys
+import types
 import warnings
 from collections.abc import Iterator
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -33,6 +34,9 @@ _IMPORTED_LATE = {
     "zoneinfo": "tzdata importlib.resources",
     "importlib.resources": "importlib.readers importlib.resources._adapters",
 }
+
+# Lazy imports that only the start of Python and its command lines use, by module and name. They would enlarge every component.
+_LEFT_LAZY = {("site", "pkgutil"), ("site", "traceback"), ("tokenize", "_colorize")}
 
 #: What the build shows to the author.
 notes: list[str] = []
@@ -71,7 +75,9 @@ def load(main: str) -> ModuleType:
     sys.meta_path[sys.meta_path.index(PathFinder)] = _DuringTheBuild
     with _watching():
         module = importlib.import_module(main)
+        _resolve_lazy_imports()
         _import_ahead()
+        _resolve_lazy_imports()
     if paths := getattr(sys.modules.get("dateutil.tz.tz"), "TZPATHS", None):
         # Version 2 of dateutil does not read the variable.
         paths.insert(0, zones)
@@ -162,6 +168,23 @@ def _import_ahead() -> None:
         for name in names_late.split() if importer in sys.modules else ():
             with contextlib.suppress(ImportError):
                 importlib.import_module(name, importer)
+
+
+def _resolve_lazy_imports() -> None:
+    """Makes the imports that `lazy import` has put off, as much of Python's library does. A failed one stays lazy."""
+    # `LazyImportType` is newer than the oldest Python that checks types.
+    lazy_type = vars(types)["LazyImportType"]
+    resolved: set[str] = set()
+    while pending := [name for name in sys.modules if name not in resolved]:
+        resolved.update(pending)
+        for module_name in pending:
+            module = sys.modules.get(module_name)
+            # Not `vars`, which would load a module of `importlib.util.LazyLoader`.
+            names = object.__getattribute__(module, "__dict__") if isinstance(module, ModuleType) else {}
+            for name in [name for name, value in names.items() if type(value) is lazy_type]:
+                if (module_name, name) not in _LEFT_LAZY:
+                    with contextlib.suppress(Exception, SystemExit):
+                        getattr(module, name)
 
 
 def _warn_of_frozen_value(source: str) -> None:

@@ -6,7 +6,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | `venv/` | for this computer: the componentize-py version pinned in `requirements-build.txt`, and the Python for native tests |
+//! | `venv/` | for this computer: componentize-py, the other tools of `requirements-build.txt`, and the Python for native tests |
 //! | `guest/lib/site-packages/` | for the component: the packages pinned in `requirements.txt`, without their native code |
 //! | `generated/telegraft_description.py` | name, version and service, from the manifest and the `.proto` |
 //! | `generated/telegraft_services/` | the writes that the module can call, with types for mypy |
@@ -38,8 +38,18 @@ use crate::{
 /// The oldest Python that componentize-py supports.
 const PYTHON_MIN: (u32, u32) = (3, 10);
 
-/// The Python version inside the component, for packages that depend on it.
-const GUEST_PYTHON: &str = "3.14";
+/// The componentize-py whose bindings the supplied library imports. Its versions differ in these.
+const COMPONENTIZE_PY: &str = "componentize-py==0.26.0";
+
+/// The package of those bindings. The default, `wit`, could also be the name of a source or of a package.
+const BINDINGS: &str = "wit_world";
+
+/// The Python version inside the component.
+const GUEST_PYTHON: &str = "3.15";
+
+/// The version before it. Many packages with native code have no wheel for the newest Python. That code is removed,
+/// so their wheel for this version works as well.
+const PREVIOUS_PYTHON: &str = "3.14";
 
 const GET_PYTHON: &str = "install Python 3.10 or later with its module venv (on Debian: apt-get install python3 python3-venv), \
                           or set the variable TELEGRAFT_PYTHON to its path";
@@ -105,7 +115,7 @@ pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMu
     // The installed files are hashed, because `requirements.txt` need not pin the packages' versions.
     let packages = generated.digest_of(GUEST_PACKAGES, is_package_content)?;
     let callees = Digest::of(&service::with_callees(project, manifest)?).to_string();
-    let inputs = [&*sources, &packages, &description_source, &callees, MAIN, WRITE_SERVICES];
+    let inputs = [&*sources, &packages, &description_source, &callees, MAIN, WRITE_SERVICES, COMPONENTIZE_PY];
     if !generated.is_made_from(COMPONENT, &inputs) || !cached_component.is_file() {
         // Invalidate the stamp first, so that a build that fails halfway is not taken for a complete one.
         generated.record_inputs(COMPONENT, &[])?;
@@ -199,6 +209,9 @@ fn componentize(
     let mut command = Command::new(generated.path("venv/bin/componentize-py"));
     // The command runs in the current folder, because `out` and the WIT folder may be relative to it.
     command.arg("--wit-path").arg(wit_folder(project));
+    if !has_copied_library(project) {
+        command.args(["--bindings-module", BINDINGS]);
+    }
     command.args(["--world", world, "--quiet", "componentize", "--stub-wasi"]);
     for folder in ["sources", "generated"] {
         command.arg("--python-path").arg(generated.path(folder));
@@ -282,7 +295,7 @@ fn prepare_environments(
     };
     let build = build + &digests_of_named_files(&build_file);
     let guest = guest + &digests_of_named_files(&guest_file);
-    let texts = [&*interpreter.to_string_lossy(), &build, &guest, &startup_lines, PREPARE_PACKAGES];
+    let texts = [&*interpreter.to_string_lossy(), &build, &guest, &startup_lines, PREPARE_PACKAGES, COMPONENTIZE_PY];
     let python = generated_folder.path("venv/bin/python");
     if generated_folder.is_made_from("python", &texts) && python.exists() {
         return Ok(());
@@ -294,6 +307,16 @@ fn prepare_environments(
     command.args(["-m", "venv", "--clear"]).arg(generated_folder.path("venv"));
     tool::run(&mut command, "python -m venv", GET_PYTHON, say)?;
     tool::run(pip(&python).arg("--requirement").arg(build_file), GET_PACKAGES, GET_PYTHON, say)?;
+    if !has_copied_library(project) {
+        // The library comes with this program, so the project's pin may be that of another release.
+        if !build.contains(COMPONENTIZE_PY) {
+            say(&format!(
+                "The library needs {COMPONENTIZE_PY}, so the build uses that. `telegraft module update` writes it into \
+                 requirements-build.txt."
+            ));
+        }
+        tool::run(pip(&python).arg(COMPONENTIZE_PY), GET_PACKAGES, GET_PYTHON, say)?;
+    }
     install_packages(project, generated_folder, &guest_file, say)?;
 
     // Makes the packages visible to native tests.
@@ -331,18 +354,40 @@ pub(crate) fn files_named_in(requirements: &Path) -> BTreeMap<PathBuf, String> {
     digests
 }
 
-/// Installs the component's packages.
+/// Installs the component's packages, from their wheels for the component's Python, or else for the one before.
 fn install_packages(
     project: &Path,
     generated: &GeneratedFolder,
     requirements: &Path,
     say: &mut dyn FnMut(&str),
 ) -> Result<(), BuildError> {
+    // A copied library has its own componentize-py, with an earlier Python.
+    if !has_copied_library(project) {
+        let mut lines = Vec::new();
+        let mut keep_line = |line: &str| lines.push(line.to_owned());
+        if install_wheels(project, generated, requirements, GUEST_PYTHON, &mut keep_line).is_ok() {
+            for line in &lines {
+                say(line);
+            }
+            return Ok(());
+        }
+    }
+    install_wheels(project, generated, requirements, PREVIOUS_PYTHON, say)
+}
+
+/// Replaces the component's packages with the wheels for a version of Python, without their native code.
+fn install_wheels(
+    project: &Path,
+    generated: &GeneratedFolder,
+    requirements: &Path,
+    python_version: &str,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), BuildError> {
     let python = generated.path("venv/bin/python");
     let packages = generated.clear(GUEST_PACKAGES)?;
     fs::create_dir_all(&packages).map_err(BuildError::at(&packages))?;
     let mut command = pip(&python);
-    command.args(["--only-binary=:all:", "--no-compile", "--python-version", GUEST_PYTHON]);
+    command.args(["--only-binary=:all:", "--no-compile", "--python-version", python_version]);
     let is_old = has_old_library(project);
     let advice = if is_old {
         // Such a project keeps the versions that it has had.
@@ -436,6 +481,12 @@ fn generate_description(name: &str, version: &str, main: &str, service: &[u8], c
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_project_pins_the_tool_that_the_library_needs() {
+        let tools = include_str!("../templates/python/requirements-build.txt");
+        assert!(tools.lines().any(|line| line == COMPONENTIZE_PY), "{tools}");
+    }
 
     #[test]
     fn an_edit_of_a_file_that_requirements_include_is_noticed() {

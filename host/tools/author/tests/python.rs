@@ -40,7 +40,7 @@ const FILES: [(&str, &str); 13] = [
 ];
 
 /// `PyYAML` has optional native code, and pydantic needs its own.
-const PACKAGES: &str = "attrs==26.1.0\npython-dateutil==4.0.0\ntzdata==2026.6\nPyYAML==6.0.5\npydantic==2.14.4\n";
+const PACKAGES: &str = "attrs==26.2.0\npython-dateutil==4.0.0\ntzdata==2026.6\nPyYAML==6.0.5\npydantic==2.14.4\n";
 
 /// Prints what the native machine answers to a write with an index, a time and a case's name.
 const NATIVE_WRITE: &str = "
@@ -315,6 +315,7 @@ fn check_costs(rig: &mut Rig) -> Result<()> {
 fn check_packages(rig: &mut Rig, project: &Path, said: &str) -> Result<()> {
     let found = text(rig, "Write", "packages")?;
     ensure!(found == r#"['2027-05-04T03:00:00+09:00', '{"seats": 2}', '3.30', 'e3b0c442', 'a#']"#, "{found}");
+    assert_eq!(text(rig, "Write", "lazy")?, "1");
     has_all(said, &["module.py imports pydantic, which fails", "pydantic 2.", "needs native code", "pydantic<2"])?;
 
     // As if pip had gone back to an old version.

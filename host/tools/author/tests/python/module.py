@@ -28,6 +28,13 @@ from ticketing import module
 
 logging.basicConfig()
 
+# Imports ignore such an entry, and so must the reports of positions.
+sys.path.append(pathlib.Path("vendor"))
+
+# From Python 3.15 on, this makes the import lazy.
+__lazy_modules__ = ["wave"]
+import wave
+
 
 @attrs.define
 class Order:
@@ -121,6 +128,7 @@ CASES |= {function.__name__: function for function in (recursion, native_recursi
 CASES |= {function.__name__: function for function in (later_loop, package_loop, native_loop, allocation)}
 CASES |= {
     "nothing": lambda: "",
+    "lazy": lambda: wave.WAVE_FORMAT_PCM,
     "sleep": lambda: time.sleep(1),  # sleeps
     "file": lambda: open("seats.csv"),  # noqa: SIM115
     "raw_file": lambda: io.FileIO("seats.csv"),
