@@ -177,11 +177,14 @@ class Reporter(stacks.Tracker):
         vars(builtins)["__telegraft_report__"] = self.report
 
     def report(self) -> bool:
-        """Reports the stack of the frame that calls this."""
-        stack = stacks.stack(sys._getframe(1), _DISPATCH)
-        if stack != self._reported:
-            self._reported = stack
-            self._write(_POSITION + stack)
+        """Reports the stack of the frame that calls this. That is the author's code, whose result a report must not change."""
+        try:
+            stack = stacks.stack(sys._getframe(1), _DISPATCH)
+            if stack != self._reported:
+                self._write(_POSITION + stack)
+                self._reported = stack
+        except Exception:  # noqa: BLE001, S110 (`suppress` needs a frame, and the recursion limit may allow no more)
+            pass
         return True
 
     def enter(self, function: object) -> None:

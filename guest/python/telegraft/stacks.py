@@ -35,14 +35,19 @@ def _shown(file: str) -> str | None:
 
 @functools.cache
 def _within_path(file: str) -> str:
-    folders = [folder + os.sep for folder in sys.path if folder and file.startswith(folder + os.sep)]
-    return file.removeprefix(max(folders, key=len, default=""))
+    # Imports ignore what is no text in `sys.path`, such as a `Path`.
+    folders = [folder + os.sep for folder in sys.path if isinstance(folder, str) and folder]
+    return file.removeprefix(max(filter(file.startswith, folders), key=len, default=""))
 
 
 def place(code: CodeType, line: int) -> str | None:
     """A line of a stack; None for a file that says nothing to authors."""
     file = _shown(code.co_filename)
-    return file and f"  {file}:{line} in {code.co_name}"
+    if not file:
+        return None
+    text = f"  {file}:{line} in {code.co_name}"
+    # The bindings would trap at a name that has no UTF-8.
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
 def _lines(places: list[str | None]) -> list[str]:

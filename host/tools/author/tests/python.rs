@@ -183,6 +183,8 @@ fn set_limits(rig: &mut Rig, limits: Limits) -> Result<()> {
 /// Leaves the machine with low limits.
 fn check_places(rig: &mut Rig) -> Result<()> {
     ensure!(text(rig, "Write", "timeouts")? == "[True, False, True]");
+    assert_eq!(text(rig, "Write", "deepest")?, "reached");
+    assert_eq!(text(rig, "Write", "callback")?, "200");
     let log = rig.call("Write", &request("logs"))?.log;
     ensure!(log == "WARNING:shop:sold 2\nno line feed", "{log}");
 

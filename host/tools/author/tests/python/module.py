@@ -9,9 +9,11 @@ import io
 import itertools
 import json
 import logging
+import pathlib
 import re
 import socket
 import subprocess
+import sys
 import threading
 import time
 import urllib.request
@@ -113,6 +115,31 @@ def memory():
     return [bytes(1 << 18) for _ in range(1_000)]  # allocates
 
 
+def deepest(depth=0):
+    """Recurses to the limit. In the last calls a report is due, for which too few frames are left."""
+    try:
+        for _ in range(2_000 if depth > sys.getrecursionlimit() - 30 else 0):
+            pass
+    except RecursionError:
+        return f"a report has failed, {frames_left()} frames before the limit"
+    try:
+        return deepest(depth + 1)
+    except RecursionError:
+        return "reached"
+
+
+def frames_left():
+    try:
+        return frames_left() + 1
+    except RecursionError:
+        return 1
+
+
+def callback():
+    """Its reports have a frame of Python's library."""
+    return len(json.loads(json.dumps([{}] * 200), object_hook=lambda _: 0))
+
+
 def timeouts():
     lock = threading.Lock()
     return [lock.acquire(timeout=1), lock.acquire(timeout=1), threading.RLock().acquire(timeout=1)]
@@ -125,7 +152,7 @@ def logs():
 
 CASES = {function.__name__: function for function in (clocks, draws, fixed, packages, native, exception, loop)}
 CASES |= {function.__name__: function for function in (recursion, native_recursion, memory, timeouts, logs)}
-CASES |= {function.__name__: function for function in (later_loop, package_loop, native_loop, allocation)}
+CASES |= {function.__name__: function for function in (later_loop, package_loop, native_loop, allocation, deepest, callback)}
 CASES |= {
     "nothing": lambda: "",
     "lazy": lambda: wave.WAVE_FORMAT_PCM,
