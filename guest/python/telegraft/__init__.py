@@ -447,8 +447,8 @@ class Module:
         """The method with this name, or else the one that is named like the function without its prefix."""
         found = self._named(name) if name else self._like(handler.__name__.removeprefix(prefix))
         if len(found) > 1:
-            services = " and ".join(method.service for method in found)
-            advice = f'name the method, as in @module.{decorator}(method="{found[0].short}")'
+            services = " and ".join(self._qualified_name(method).partition("/")[0] for method in found)
+            advice = f'name the method, as in @module.{decorator}(method="{self._qualified_name(found[0])}")'
             raise LookupError(f"{handler.__name__}: {services} both have {found[0].name}; {advice}")
         if not found:
             raise LookupError(f"the service has no method for {name or handler.__name__}: its methods are {self._listing()}")
@@ -463,8 +463,12 @@ class Module:
         plain = function.replace("_", "").lower()
         return [method for method in self._methods if method.name.replace("_", "").lower() == plain]
 
+    def _qualified_name(self, method):
+        """A method's name with its service, and also with its package if two packages have both names."""
+        return method.short if len(self._named(method.short)) == 1 else method.path
+
     def _listing(self):
-        return ", ".join(method.short for method in self._methods)
+        return ", ".join(map(self._qualified_name, self._methods))
 
     def method(self, name):
         """The method of this name ("CreatePoll", or "Polls/CreatePoll"). Raises LookupError if there is not exactly one."""
@@ -482,7 +486,7 @@ class Module:
         implemented = {*self._handlers, *(path for path, stream in self._streams.items() if streams.MESSAGE in stream.by_kind)}
         missing = [method for method in self._methods if method.path not in implemented]
         if missing:
-            names = ", ".join(method.name if len(self._named(method.name)) == 1 else method.short for method in missing)
+            names = ", ".join(it.name if len(self._named(it.name)) == 1 else self._qualified_name(it) for it in missing)
             raise LookupError(f"no function for {names}: define it with @module.command or @module.query")
 
     def functions(self):

@@ -235,7 +235,7 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
       unused.delete(key);
     }
     for (const name of unused) {
-      const known = [...this.#methods.values()].map((method) => method.short).join(", ");
+      const known = [...this.#methods.values()].map((method) => this.#qualifiedName(method)).join(", ");
       throw new Error(`the service has no method for ${name}: its methods are ${known}`);
     }
   }
@@ -250,14 +250,21 @@ export class Module<S extends Service = Service, H = Record<never, never>> {
     }
   }
 
-  /** The name of a method's function: the method's own name, or with its service where others have the same or it is given. */
-  #keyOf({ localName, short, name }: Method, given: Set<string>): string {
-    const alike = [...this.#methods.values()].filter((method) => method.localName === localName);
-    if (alike.length > 1 && given.has(localName)) {
-      const services = alike.map((method) => method.service).join(" and ");
-      throw new Error(`${services} both have ${name}: name the functions ${alike.map((method) => `"${method.short}"`).join(" and ")}`);
+  /** The name of a method's function: the method's own name, or its qualified name where others have the same or that is given. */
+  #keyOf(method: Method, given: Set<string>): string {
+    const qualified = this.#qualifiedName(method);
+    const alike = this.methods().filter(({ localName }) => localName === method.localName);
+    if (alike.length > 1 && (given.has(method.localName) || (qualified !== method.short && given.has(method.short)))) {
+      const names = alike.map((it) => this.#qualifiedName(it));
+      const services = names.map((name) => name.split("/")[0]).join(" and ");
+      throw new Error(`${services} both have ${method.name}: name the functions ${names.map((name) => `"${name}"`).join(" and ")}`);
     }
-    return alike.length > 1 || given.has(short) ? short : localName;
+    return alike.length > 1 || given.has(qualified) ? qualified : method.localName;
+  }
+
+  /** A method's name with its service, and also with its package if two packages have both names. */
+  #qualifiedName({ short, path }: Method): string {
+    return this.methods().some((other) => other.short === short && other.path !== path) ? path : short;
   }
 
   /** All of the author's functions that the module has been given. */

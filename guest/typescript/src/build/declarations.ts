@@ -21,7 +21,7 @@ function namesOf(types: (DescMessage | DescEnum)[]): Names {
   const short = (type: DescMessage | DescEnum): string => (type.parent ? `${short(type.parent)}_${type.name}` : type.name);
   const names: Names = new Map();
   const taken = new Set<string>();
-  // The service's own file is the last, and has the first choice.
+  // A file follows those that it imports, and the later file has the first choice.
   for (const type of types.toReversed()) {
     let name = taken.has(short(type)) ? type.typeName.replaceAll(".", "_") : short(type);
     name += RESERVED.test(name) ? "$" : "";
@@ -109,10 +109,11 @@ function methodTables(methods: DescMethod[], names: Names): string[] {
     const type = `{ input: messages.${names.get(method.input)}; output: messages.${names.get(method.output)}; ${form} }`;
     return [(it: DescMethod) => it.name, short, path].filter((key) => isUnique(method, key)).map((key): [string, string] => [key(method), type]);
   });
+  const qualified = (method: DescMethod) => (isUnique(method, short) ? short(method) : path(method));
   const functions = (areQueries: boolean) =>
     methods
       .filter((method) => isQuery(method) === areQueries)
-      .map((method): [string, string] => [isUnique(method, (it) => it.localName) ? method.localName : short(method), `"${path(method)}"`]);
+      .map((method): [string, string] => [isUnique(method, (it) => it.localName) ? method.localName : qualified(method), `"${path(method)}"`]);
   return [table("Methods", all), table("CommandMethods", functions(false)), table("QueryMethods", functions(true))];
 }
 

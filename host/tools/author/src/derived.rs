@@ -66,8 +66,8 @@ pub(crate) fn derive_own_service(
         && let Some(proto) = find_written_service(project, manifest)?
     {
         say(&format!("{LOCK} takes its names and numbers from {}, which you can then delete", proto.display()));
-        let descriptors =
-            service::file_descriptor_set(project, &Manifest { proto, calls: Vec::new(), ..manifest.clone() })?;
+        let written = Manifest { proto: vec![proto], calls: Vec::new(), ..manifest.clone() };
+        let descriptors = service::file_descriptor_set(project, &written)?;
         fs::create_dir_all(&folder)
             .and_then(|()| fs::write(folder.join("descriptors"), descriptors))
             .map_err(BuildError::at(&folder))?;

@@ -6,7 +6,7 @@ use std::{
     str::FromStr,
 };
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de::Error as _};
 use toml::de::DeTable;
 
 use crate::{APPLICATION_KEYS, BuildError, Checks, MANIFEST_FILE, checks::CHECKS_KEY};
@@ -123,10 +123,10 @@ pub struct Manifest {
     pub version: Option<String>,
     /// The language of the sources.
     pub language: Language,
-    /// The `.proto` file with the module's service. Empty for Rust, where the package's build script names the file,
-    /// and if the service is derived from sources in TypeScript or JavaScript.
-    #[serde(default)]
-    pub proto: PathBuf,
+    /// The `.proto` files with the module's services, given as one path or as a list. Empty for Rust, where the
+    /// package's build script names the files, and if the service is derived from sources in TypeScript or JavaScript.
+    #[serde(default, deserialize_with = "one_or_more_paths")]
+    pub proto: Vec<PathBuf>,
     /// The folder to which imports in `.proto` files are relative. Default: `proto`.
     #[serde(default = "default_proto_root")]
     pub proto_root: PathBuf,
@@ -147,6 +147,22 @@ pub struct Manifest {
 
 fn default_proto_root() -> PathBuf {
     PathBuf::from("proto")
+}
+
+/// Reads a path, or a list of paths. The empty text names no path.
+fn one_or_more_paths<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<PathBuf>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a path, or a list of paths")]
+    enum Paths {
+        One(PathBuf),
+        List(Vec<PathBuf>),
+    }
+    match Paths::deserialize(deserializer)? {
+        Paths::One(path) if path.as_os_str().is_empty() => Ok(Vec::new()),
+        Paths::One(path) => Ok(vec![path]),
+        Paths::List(paths) if paths.is_empty() => Err(D::Error::custom("the list is empty: name at least one file")),
+        Paths::List(paths) => Ok(paths),
+    }
 }
 
 impl Manifest {
@@ -182,7 +198,7 @@ impl Manifest {
         })?;
         check_name(&manifest.name).map_err(&invalid)?;
         if manifest.language == Language::Rust {
-            if !manifest.proto.as_os_str().is_empty() {
+            if !manifest.proto.is_empty() {
                 return Err(invalid(
                     "remove the key proto: it is for other languages; in Rust the package's build.rs names the file"
                         .to_owned(),
@@ -194,7 +210,7 @@ impl Manifest {
                         .to_owned(),
                 ));
             }
-        } else if manifest.language == Language::Python && manifest.proto.as_os_str().is_empty() {
+        } else if manifest.language == Language::Python && manifest.proto.is_empty() {
             return Err(invalid(
                 "the key proto is missing: set it to the .proto file with the module's service".to_owned(),
             ));
@@ -204,9 +220,8 @@ impl Manifest {
                 "remove the key sql: only builds in TypeScript and JavaScript check statements".to_owned(),
             ));
         }
-        let proto = Some(&manifest.proto).filter(|proto| !proto.as_os_str().is_empty());
-        let paths = [proto, Some(&manifest.proto_root), manifest.main.as_ref(), manifest.out.as_ref()];
-        for path in paths.into_iter().flatten() {
+        let paths = manifest.proto.iter().chain([&manifest.proto_root]).chain(&manifest.main).chain(&manifest.out);
+        for path in paths {
             let inside = path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
             if !inside || path.as_os_str().is_empty() {
                 return Err(invalid(format!(
@@ -274,6 +289,9 @@ mod tests {
             ("name = \"My Poll\"\nlanguage = \"rust\"\nproto = \"a\"", "is not a valid name"),
             ("name = \"my-poll\"\nlanguage = \"python\"\nproto = \"../a\"", "inside the module's folder"),
             ("name = \"my-poll\"\nlanguage = \"python\"\nproto = \"a\"\nout = \"\"", "inside the module's folder"),
+            ("name = 'my-poll'\nlanguage = 'python'\nproto = ['a', '../b']", "inside the module's folder"),
+            ("name = 'my-poll'\nlanguage = 'typescript'\nproto = []", "name at least one file"),
+            ("name = 'my-poll'\nlanguage = 'typescript'\nproto = 1", "a path, or a list of paths"),
             ("name = \"my-poll\"\nlanguage = \"rust\"\nsql = \"checked\"", "remove the key sql"),
             ("name = \"my-poll\"\nlanguage = \"typescript\"\nsql = \"yes\"", "`checked` or `warn`"),
             ("name = ", "telegraft.toml"),

@@ -39,8 +39,9 @@ pub fn read_by(module: &Path) -> Vec<PathBuf> {
     };
     read.push(MANIFEST_FILE.into());
     read.extend(manifest.calls);
-    if !manifest.proto.as_os_str().is_empty() {
-        read.extend([manifest.proto, manifest.proto_root]);
+    if !manifest.proto.is_empty() {
+        read.extend(manifest.proto);
+        read.push(manifest.proto_root);
     }
     existing_sources(&module, &read)
 }

@@ -32,7 +32,7 @@ fn shapes() -> Result<MessageDescriptor> {
         name: "mirror".to_owned(),
         version: None,
         language: Language::Rust,
-        proto: "proto/mirror.proto".into(),
+        proto: vec!["proto/mirror.proto".into()],
         proto_root: "proto".into(),
         main: None,
         out: None,

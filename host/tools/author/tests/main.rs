@@ -7,5 +7,6 @@ mod projects;
 mod python;
 mod rig;
 mod rust;
+mod services;
 mod typescript;
 mod zones;

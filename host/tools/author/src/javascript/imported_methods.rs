@@ -15,10 +15,10 @@ pub(super) fn imported_writes(
     manifest: &Manifest,
     service: &[u8],
 ) -> Result<Vec<[String; 3]>, BuildError> {
-    let file = project.join(&manifest.proto);
+    let folder = project.join(&manifest.proto_root);
     let all = with_callees(project, manifest)?;
-    let own = writes_in(service).map_err(|error| BuildError::invalid(&file, error))?;
-    let mut writes = writes_in(&all).map_err(|error| BuildError::invalid(&file, error))?;
+    let own = writes_in(service).map_err(|error| BuildError::invalid(&folder, error))?;
+    let mut writes = writes_in(&all).map_err(|error| BuildError::invalid(&folder, error))?;
     writes.retain(|write| !own.contains(write));
     Ok(writes)
 }

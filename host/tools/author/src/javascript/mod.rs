@@ -47,7 +47,7 @@ pub(crate) fn build(
     let generated = GeneratedFolder::open(project)?;
     let main = main_source(project, manifest)?;
     let has_copy = has_copied_library(project);
-    if has_copy && (manifest.proto.as_os_str().is_empty() || manifest.sql == Sql::Checked) {
+    if has_copy && (manifest.proto.is_empty() || manifest.sql == Sql::Checked) {
         let why = "the module's copy of the library needs the key proto, and has no types for SQL: run `telegraft module update`";
         return Err(BuildError::invalid(project.join(MANIFEST_FILE), why));
     }
