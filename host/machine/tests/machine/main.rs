@@ -27,6 +27,7 @@ mod migrations;
 mod modules;
 mod pages;
 mod parts;
+mod plain_sqlite;
 mod probe;
 mod reading;
 mod recorded;
