@@ -153,7 +153,7 @@ alerts-check: setup-prometheus ## Test the alert rules with promtool, and fire e
 	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(MAKE) test IN=cluster ONLY=monitoring::alerts:: ARGS=--run-ignored=only
 
 # The releases, the oldest first. Each has a folder in tests/releases (docs/operating/releases.md).
-RELEASES := 21d23c1 021b4586 9eb2c300 e3f8f8e4 b9b6c73f
+RELEASES := 21d23c1 021b4586 9eb2c300 e3f8f8e4 b9b6c73f c7c4a982
 # PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
 BUILT_RELEASES := $(CACHE)/releases
 BUILT_RELEASE := $(BUILT_RELEASES)/$(lastword $(RELEASES))

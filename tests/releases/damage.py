@@ -15,7 +15,16 @@ import tempfile
 from pathlib import Path
 
 from hosts import Cluster, Program, ensure, until
-from store import IP, TABLES, Report, replica_of_main, report, run, save, wait_until_archived
+from store import (
+    IP,
+    TABLES,
+    Report,
+    replica_of_main,
+    report,
+    run,
+    save,
+    wait_until_archived,
+)
 
 LONG_TEXT = "x" * 2100
 PAGES = [

@@ -74,9 +74,7 @@ async fn check(release: &Release, host: &HostClient) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deployments_receipts_and_a_text_index_go_on() -> Result<()> {
-    let all: Vec<_> = Release::all()?.into_iter().filter(|release| release.reported["desk"].is_object()).collect();
-    ensure!(!all.is_empty(), "no release has deployments");
-    for release in all {
+    for release in Release::with_cluster("desk")? {
         let cluster = release.start("desk").await?;
         let reported = &release.reported["desk"];
         let host = cluster.client(1)?;

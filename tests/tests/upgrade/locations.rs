@@ -14,10 +14,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use super::{
-    papers::releases,
-    stored::{Release, ask, compare, items, wait_for_engine},
-};
+use super::stored::{Release, ask, compare, items, wait_for_engine};
 use crate::backups::scheduled::{expect, files, until_backed_up, until_removed};
 
 /// Settings with which the host archives its log in bundles and checks all files, but removes nothing.
@@ -114,7 +111,7 @@ async fn start_upgraded_host(release: &Release, place: &str) -> Result<Cluster> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_location_of_a_release_is_continued_checked_pruned_and_restored() -> Result<()> {
-    for release in releases()? {
+    for release in Release::with_cluster("papers")? {
         let place = release.path("papers/backups");
         let main = Path::new(&place).join("main");
         let mut points = points_of(&release, &main)?;

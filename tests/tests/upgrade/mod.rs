@@ -3,9 +3,12 @@
 
 mod builds;
 mod deployed;
+mod killed;
 mod locations;
+mod managed;
 mod papers;
-mod stored;
+mod shops;
+pub mod stored;
 mod tenants;
 
 use std::{

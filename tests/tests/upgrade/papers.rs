@@ -1,7 +1,7 @@
 //! Uses what a release has left in its cluster `papers`: snapshots and backups that share chunks, two revisions of a
 //! project, logins, and an uploaded file.
 
-use std::{fs, path::Path, process::Command, time::SystemTime};
+use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -18,12 +18,6 @@ use super::stored::{Release, ask, compare, compare_kept_state, items, run, wait_
 
 const DOMAIN: &str = "papers.test";
 
-pub fn releases() -> Result<Vec<Release>> {
-    let all: Vec<_> = Release::all()?.into_iter().filter(|release| release.reported["papers"].is_object()).collect();
-    ensure!(!all.is_empty(), "no release has logins and files");
-    Ok(all)
-}
-
 fn text<'v>(value: &'v Value, key: &str) -> Result<&'v str> {
     value[key].as_str().with_context(|| format!("no {key} in {value}"))
 }
@@ -32,9 +26,7 @@ fn text<'v>(value: &'v Value, key: &str) -> Result<&'v str> {
 /// for longer.
 async fn prepare(release: &Release) -> Result<Cluster> {
     let cluster = Cluster::prepare(release.plan("papers")?).await?;
-    let recorded_s = release.reported["papers"]["time_s"].as_i64().context("no time")?;
-    let now_s = i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?;
-    cluster.host(1)?.set_clock(recorded_s - now_s)?;
+    cluster.host(1)?.set_clock(release.clock_offset_s("papers")?)?;
     Ok(cluster)
 }
 
@@ -100,7 +92,7 @@ async fn check_revisions(release: &Release, host: &HostClient) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_a_file_revisions_and_a_kept_list_of_chunks_go_on() -> Result<()> {
-    for release in releases()? {
+    for release in Release::with_cluster("papers")? {
         let reported = &release.reported["papers"];
         let mut cluster = prepare_with_data(&release).await?;
         cluster.host_mut(1)?.start()?;
@@ -135,7 +127,7 @@ fn keep_newest_snapshot(snapshots: &Path) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_database_is_rebuilt_from_a_snapshot_of_chunks() -> Result<()> {
-    for release in releases()? {
+    for release in Release::with_cluster("papers")? {
         let reported = &release.reported["papers"];
         let mut cluster = prepare_with_data(&release).await?;
         let folder = cluster.host(1)?.data_dir().join(format!("machines/{}", reported["main_group"]));
@@ -155,7 +147,7 @@ async fn a_damaged_database_is_rebuilt_from_a_snapshot_of_chunks() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_is_restored_from_backups_that_share_chunks() -> Result<()> {
-    for release in releases()? {
+    for release in Release::with_cluster("papers")? {
         let reported = &release.reported["papers"];
         let backups = release.path("papers/backups");
         let mut cluster = prepare(&release).await?;

@@ -5,6 +5,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    time::SystemTime,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -33,17 +34,23 @@ pub struct Release {
 }
 
 impl Release {
-    pub fn all() -> Result<Vec<Self>> {
+    /// Unpacks the recording in a folder.
+    pub fn open(recording: &Path) -> Result<Self> {
+        let files = tempfile::tempdir()?;
+        run(Command::new("tar").arg("-xJf").arg(recording.join("files.tar.xz")).arg("-C").arg(files.path()))?;
+        Ok(Self { files, reported: read_reports(recording)? })
+    }
+
+    /// All releases that have recorded the cluster of this name.
+    pub fn with_cluster(name: &str) -> Result<Vec<Self>> {
         let mut all = Vec::new();
-        for release in fs::read_dir(folder())? {
-            let release = release?.path();
-            if release.join("files.tar.xz").exists() {
-                let files = tempfile::tempdir()?;
-                run(Command::new("tar").arg("-xJf").arg(release.join("files.tar.xz")).arg("-C").arg(files.path()))?;
-                all.push(Self { files, reported: serde_json::from_slice(&fs::read(release.join("reported.json"))?)? });
+        for recording in fs::read_dir(folder())? {
+            let recording = recording?.path();
+            if recording.join("files.tar.xz").exists() && read_reports(&recording)?[name].is_object() {
+                all.push(Self::open(&recording)?);
             }
         }
-        ensure!(!all.is_empty(), "no release has files");
+        ensure!(!all.is_empty(), "no release has the cluster {name}");
         Ok(all)
     }
 
@@ -62,14 +69,20 @@ impl Release {
         Ok(plan)
     }
 
-    /// Starts hosts on the data folders of one of the clusters, and waits until they serve all machines.
-    pub async fn start(&self, name: &str) -> Result<Cluster> {
+    /// Starts hosts on the data folders of one of the clusters, and does not wait for them.
+    pub async fn launch(&self, name: &str) -> Result<Cluster> {
         let mut cluster = Cluster::prepare(self.plan(name)?).await?;
         for id in cluster.ids() {
             let host = cluster.host_mut(id)?;
             fs::rename(self.path(&format!("{name}/host-{id}/data")), host.data_dir())?;
             host.start()?;
         }
+        Ok(cluster)
+    }
+
+    /// Like [`Self::launch`], and waits until the hosts serve all machines.
+    pub async fn start(&self, name: &str) -> Result<Cluster> {
+        let cluster = self.launch(name).await?;
         wait_for_engine(&cluster).await?;
         Ok(cluster)
     }
@@ -82,6 +95,12 @@ impl Release {
         until("the host to answer", PATIENCE, async || Ok(host.status(false).await?)).await?;
         at(host, &["--json", "cluster", "init", "--from", &self.path(&format!("{name}.tar"))]).await?.json()?;
         Ok(cluster)
+    }
+
+    /// How far a clock must be ahead to show the time at which a cluster was recorded. That is negative.
+    pub fn clock_offset_s(&self, name: &str) -> Result<i64> {
+        let recorded_s = self.reported[name]["time_s"].as_i64().context("no time")?;
+        Ok(recorded_s - i64::try_from(SystemTime::UNIX_EPOCH.elapsed()?.as_secs())?)
     }
 
     /// Restores a point in the archive of a cluster's `main`.
@@ -114,6 +133,10 @@ impl Release {
         ensure!(found, "no segment has the write {point}");
         Ok(())
     }
+}
+
+fn read_reports(recording: &Path) -> Result<Value> {
+    Ok(serde_json::from_slice(&fs::read(recording.join("reported.json"))?)?)
 }
 
 /// Waits until the hosts serve all machines on this program's engine, and have equal data.
@@ -171,14 +194,21 @@ pub async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result
 pub async fn compare(host: &HostClient, machine: &str, reports: &Value) -> Result<()> {
     for report in items(reports)? {
         let arguments: Vec<&str> = items(&report["arguments"])?.iter().filter_map(Value::as_str).collect();
-        let new = ask(host, machine, &arguments).await?;
-        let old = &report["output"];
-        let may_grow = arguments.iter().any(|word| GROWING.contains(word));
-        ensure!(has(&new, old, may_grow), "{arguments:?} of {machine:?}:\nthe release: {old}\nnow: {new}");
-        if let Some(old) = report["position"].as_str() {
-            let index = |position: &str| position.split('.').next()?.parse::<u64>().ok();
-            ensure!(new["webhooks"][0]["position"].as_str().and_then(index) >= index(old), "{new} was at {old}");
-        }
+        let output = ask(host, machine, &arguments).await?;
+        compare_output(&output, report).with_context(|| format!("the machine {machine:?}"))?;
+    }
+    Ok(())
+}
+
+/// Compares what the command of a report prints now with what it printed in the release.
+pub fn compare_output(new: &Value, report: &Value) -> Result<()> {
+    let arguments = &report["arguments"];
+    let old = &report["output"];
+    let may_grow = items(arguments)?.iter().filter_map(Value::as_str).any(|word| GROWING.contains(&word));
+    ensure!(has(new, old, may_grow), "{arguments}:\nthe release: {old}\nnow: {new}");
+    if let Some(old) = report["position"].as_str() {
+        let index = |position: &str| position.split('.').next()?.parse::<u64>().ok();
+        ensure!(new["webhooks"][0]["position"].as_str().and_then(index) >= index(old), "{new} was at {old}");
     }
     Ok(())
 }
@@ -234,7 +264,7 @@ async fn convert_kept_state(cluster: &Cluster, id: u64, kept: &Value) -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_folder_of_one_host_opens() -> Result<()> {
-    for release in Release::all()? {
+    for release in Release::with_cluster("one")? {
         let cluster = release.start("one").await?;
         compare_and_write(cluster.client(1)?, &release.reported["one"]["machines"]).await?;
         cluster.passed()?;
@@ -244,7 +274,7 @@ async fn the_data_folder_of_one_host_opens() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_data_folders_of_three_hosts_open() -> Result<()> {
-    for release in Release::all()? {
+    for release in Release::with_cluster("three")? {
         let cluster = release.start("three").await?;
         let reported = &release.reported["three"];
         // This host had crashed, and lacks the last write. The digests have shown that the others have the same data.
@@ -266,7 +296,7 @@ async fn the_data_folders_of_three_hosts_open() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_are_restored_in_a_new_cluster_and_serve_writes() -> Result<()> {
-    for release in Release::all()? {
+    for release in Release::with_cluster("three")? {
         let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
         cluster.host_mut(1)?.start()?;
         let host = cluster.client(1)?;
@@ -285,7 +315,7 @@ async fn backups_are_restored_in_a_new_cluster_and_serve_writes() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn archives_are_replayed_as_far_as_their_digests_agree() -> Result<()> {
-    for release in Release::all()? {
+    for release in Release::with_cluster("three")? {
         let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
         let host = cluster.client(1)?;
         let point = |name: &str, number: usize| &release.reported[name]["points"][number];

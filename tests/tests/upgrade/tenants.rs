@@ -19,13 +19,6 @@ use tokio::{
 
 use super::stored::{Release, ask, compare};
 
-/// The releases that have tenants and projects.
-fn releases() -> Result<Vec<Release>> {
-    let all: Vec<_> = Release::all()?.into_iter().filter(|release| release.reported["tenants"].is_object()).collect();
-    ensure!(!all.is_empty(), "no release has tenants");
-    Ok(all)
-}
-
 /// Answers the pending HTTP call, which must come with the key that it had in the release, and with its secret.
 async fn take_call(call: &Value) -> Result<()> {
     let listener = TcpListener::bind(call["address"].as_str().context("no address")?).await?;
@@ -77,7 +70,7 @@ async fn finish(host: &HostClient, reported: &Value) -> Result<()> {
 async fn pending_calls_a_secret_a_template_and_a_rollout_go_on() -> Result<()> {
     // The calls' address is in the files, so only one run of this test can listen there.
     let _only = until("another run to end", 4 * PATIENCE, async || ports::claim("tenants")?.context("in use")).await?;
-    for release in releases()? {
+    for release in Release::with_cluster("tenants")? {
         let reported = &release.reported["tenants"];
         let cluster = release.start("tenants").await?;
         let host = cluster.client(1)?;
@@ -106,7 +99,7 @@ async fn pending_calls_a_secret_a_template_and_a_rollout_go_on() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn projects_get_the_library_of_a_new_one() -> Result<()> {
-    for release in releases()? {
+    for release in Release::with_cluster("tenants")? {
         for language in ["javascript", "python", "rust", "typescript"] {
             let [old, new] = ["projects", "new"].map(|folder| release.path(&format!("{folder}/{language}")));
             telegraft(&["--json", "module", "new", "poll", "--language", language, &new]).await?.json()?;
