@@ -5,6 +5,9 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message;
 
+/// `FieldDescriptorProto.Type.TYPE_BYTES`.
+const TYPE_BYTES: i32 = 12;
+
 const PACKAGES: &[(&str, &[&str])] = &[
     (
         "telegraft",
@@ -53,8 +56,19 @@ fn main() -> Result<(), Box<dyn Error>> {
         for file in *files {
             println!("cargo::rerun-if-changed={file}");
         }
-        let descriptors = protox::compile(*files, [".", "../guest/rust/build/proto"])?;
+        let mut descriptors = protox::compile(*files, [".", "../guest/rust/build/proto"])?;
         fs::write(out.join(format!("{name}.bin")), descriptors.encode_to_vec())?;
+
+        // A `Value` stays encoded, which is the same on the wire. Decoded, it can take a hundred times its size, so a
+        // host decodes one only for a caller that it has authorized, and on a thread for such work.
+        let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+        for field in messages.flat_map(|message| &mut message.field).filter(|field| field.name() == "json") {
+            if field.type_name() == ".google.protobuf.Value" {
+                field.r#type = Some(TYPE_BYTES);
+                field.type_name = None;
+                field.proto3_optional = Some(true);
+            }
+        }
 
         let mut config = prost_build::Config::new();
         config.bytes(["."]);

@@ -53,8 +53,7 @@ pub async fn fired(host: &HostClient, machine: &str) -> Result<Vec<Firing>> {
             method: "beacon.v1.Beacon/Fired".to_owned(),
             payload: FiredRequest { after_index }.encode_to_vec().into(),
             consistency: Consistency::Local.into(),
-            min_index: 0,
-            origin: String::new(),
+            ..ReadCall::default()
         };
         let page: Answer<FiredReply> = decoded(host.query(call, ATTEMPT).await?)?;
         if page.message.firings.is_empty() {

@@ -154,7 +154,7 @@ impl HostClient {
             payload: message.encode_to_vec().into(),
             consistency: consistency.into(),
             min_index: index,
-            origin: String::new(),
+            ..ReadCall::default()
         };
         decoded(self.query(call, Duration::from_secs(10)).await?)
     }

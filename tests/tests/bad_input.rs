@@ -91,8 +91,7 @@ async fn a_bad_call_is_refused_with_its_reason_on_every_host() -> Result<()> {
             method: if call.method == chat::SEND_MESSAGE { chat::GET_MESSAGES.to_owned() } else { call.method.clone() },
             payload: call.payload.clone(),
             consistency: Consistency::Local.into(),
-            min_index: 0,
-            origin: String::new(),
+            ..ReadCall::default()
         };
         let status = match cluster.client(2)?.query(read, WITHIN).await {
             Ok(_) if what.contains("machine") => bail!("{what} was accepted"),

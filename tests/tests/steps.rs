@@ -169,14 +169,8 @@ async fn has_keys(host: &HostClient, count: usize) -> Result<()> {
         let payload = prost::Message::encode_to_vec(&GetRequest { key: key.to_string() }).into();
         let machine = "orders".to_owned();
         let method = "kv.v1.Kv/Get".to_owned();
-        let read = ReadCall {
-            machine,
-            method,
-            payload,
-            consistency: Consistency::Linearizable.into(),
-            min_index: 0,
-            origin: String::new(),
-        };
+        let read =
+            ReadCall { machine, method, payload, consistency: Consistency::Linearizable.into(), ..ReadCall::default() };
         decoded::<GetReply>(host.query(read, PATIENCE).await?)?;
     }
     Ok(())

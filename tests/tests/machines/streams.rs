@@ -19,7 +19,7 @@ fn get(machine: &str, min_index: u64) -> Call {
         payload,
         consistency,
         min_index,
-        origin: String::new(),
+        ..ReadCall::default()
     })
 }
 

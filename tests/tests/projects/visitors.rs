@@ -294,10 +294,14 @@ async fn an_open_method_opens_nothing_else() -> Result<()> {
     let studio = Studio::start(1).await?;
     let visitor = studio.visitor();
     let topics = WatchEvents { topics: vec!["changes/links".to_owned()], ..WatchEvents::default() };
-    let read_as_write = WriteCall { method: full_name("Look"), ..WriteCall::default() };
+    let by_name = |method: &str| {
+        Call::json("/telegraft.v1.Telegraft/ClientRequest", &json!({"method": full_name(method), "json": {}}))
+    };
+    assert_eq!(visitor.roles(by_name("Look")).await?.as_deref(), Some(""));
     for call in [
         live(&["Look", "Audit"]),
-        grpc("/telegraft.v1.Telegraft/ClientRequest", &read_as_write),
+        by_name("Audit"),
+        by_name("Missing"),
         grpc("/telegraft.v1.Events/Watch", &topics),
         grpc("/telegraft.v1.Telegraft/ClientStream", &()),
         grpc("/telegraft.v1.Modules/Describe", &()),

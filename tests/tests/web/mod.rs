@@ -1,9 +1,10 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile
 //! pages and clients in `hostile`, what gRPC clients expect in `grpc`, what the console needs in `console`, which
-//! machine a call reaches in `naming`, replicas that are `behind`, the WebSocket in `socket`, `proxies`, and one table
-//! for all `transports`.
+//! machine a call reaches in `naming`, replicas that are `behind`, JSON in calls `by_name`, the WebSocket in `socket`,
+//! `proxies`, and one table for all `transports`.
 
 mod behind;
+mod by_name;
 mod console;
 mod grpc;
 mod hostile;

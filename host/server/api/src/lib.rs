@@ -9,6 +9,7 @@
 //! | `checks` | the bounds, the permission that a call needs, and the machine that it is for |
 //! | `relay` | calls to machines that have no replica on the host that the client is connected to |
 //! | `calls` | writes and reads of a machine |
+//! | `descriptors` | the descriptors of modules' methods, for JSON |
 //! | `own_writes` | the writes that a connection's reads must see |
 //! | `events` | subscriptions, webhooks and alarms |
 //! | `outgoing` | the calls that modules make |
@@ -35,6 +36,7 @@ mod checks;
 mod cluster;
 mod codec;
 mod data;
+mod descriptors;
 mod events;
 mod exports;
 mod front;
@@ -70,7 +72,7 @@ use telegraft_proto::{
 };
 use telegraft_server_backups::archive::marks::MarksService;
 use telegraft_server_base::process::faults::{Faults, spawn_task};
-use telegraft_server_cluster::modules::descriptors;
+use telegraft_server_cluster::modules::descriptors::HEALTH_MESSAGE_BYTES_MAX;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
@@ -78,6 +80,7 @@ use tonic_health::pb::health_server::HealthServer;
 use self::{
     calls::{by_name::ClientService, size_limit::LimitedServer},
     cluster::{access, configuration},
+    descriptors::ModuleDescriptors,
     front::Front,
     peer::{certificate, enrollment, message_size},
     request::taking_compressed,
@@ -104,6 +107,7 @@ impl Services {
         let calls = ClientService {
             machines: machines.clone(),
             subscriptions: self.features.subscriptions.clone(),
+            descriptors: ModuleDescriptors::default(),
             stopped: stopped.clone(),
         };
         let access = taking_compressed!(AccessServer::new(service.clone()));
@@ -135,8 +139,7 @@ impl Services {
             .add_service(taking_compressed!(MonitorServer::new(service)))
             .add_service(access.max_decoding_message_size(access::REQUEST_BYTES_MAX))
             .add_service(
-                taking_compressed!(HealthServer::new(health))
-                    .max_decoding_message_size(descriptors::HEALTH_MESSAGE_BYTES_MAX),
+                taking_compressed!(HealthServer::new(health)).max_decoding_message_size(HEALTH_MESSAGE_BYTES_MAX),
             )
             .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
             .add_service(Reflection::<false>::new(machines.clone()))

@@ -52,7 +52,8 @@ pub fn newest_index_by_name(account: &Account, host: &HostState, machine: &str) 
     origin_by_name(host, machine).map_or(0, |origin| account.own_writes().newest_index(&origin))
 }
 
-fn origin_by_name(host: &HostState, machine: &str) -> Option<String> {
+/// The origin of the machine with this name; `None` if this host knows none.
+pub fn origin_by_name(host: &HostState, machine: &str) -> Option<String> {
     host.directory.current().machine(machine).map(|record| host.origin(record.group))
 }
 

@@ -116,7 +116,7 @@ impl Call {
             payload,
             consistency: consistency.into(),
             min_index,
-            origin: String::new(),
+            ..ReadCall::default()
         })
     }
 }
@@ -256,7 +256,7 @@ impl Link {
         Ok(CallReply {
             payload: Bytes::from(reply).slice(HEAD_BYTES..),
             index: index.unwrap_or(0),
-            origin: String::new(),
+            ..CallReply::default()
         })
     }
 

@@ -176,9 +176,7 @@ async fn write(hosts: Vec<HostClient>, mut rng: Rng, stopped: watch::Receiver<bo
             payload: Script { steps: actions.map(step).into() }.encode_to_vec().into(),
             client_id: "signals".to_owned(),
             request_id,
-            expires_index: 0,
-            origin: String::new(),
-            first_attempt_ms: 0,
+            ..WriteCall::default()
         };
         let index = loop {
             match hosts[rng.usize(..hosts.len())].request(call.clone(), ATTEMPT).await.and_then(decoded::<Done>) {

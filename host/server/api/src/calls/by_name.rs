@@ -1,13 +1,16 @@
-//! `telegraft.v1.Telegraft`: writes and reads by method name and bytes.
+//! `telegraft.v1.Telegraft`: writes and reads by method name, with bytes or JSON.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
-    CallReply, LocateMachine, MachineLocation, ReadCall, StreamCall, WriteCall, telegraft_server::Telegraft,
+    CallReply, LocateMachine, MachineLocation, ReadCall, StreamCall, WriteCall, stream_call::Call,
+    telegraft_server::Telegraft,
 };
 use telegraft_server_access::who::Who;
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_base::admission::memory::Account;
+use telegraft_server_cluster::machines::{Machines, failover::Effect};
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_member::calling::identity::has_host_identity;
 use telegraft_server_transport::listen::ShutdownReceiver;
@@ -16,8 +19,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     first_write::{self, UnresolvedWrite},
+    forward::{self, forward},
+    json::{self, JsonCall},
     stream::{self, Replies, StreamContext},
-    unary::{self, CallTerms},
+    unary::{self, Answer, CallTerms, FinalAnswer},
 };
 use crate::{
     checks::{
@@ -25,6 +30,7 @@ use crate::{
         naming,
     },
     codec::metadata,
+    descriptors::ModuleDescriptors,
     own_writes,
     request::timeout,
 };
@@ -35,14 +41,77 @@ pub struct ClientService {
     pub machines: Arc<Machines>,
     /// Their live reads, as which calls wait.
     pub subscriptions: Arc<Subscriptions>,
+    /// The descriptors of the methods that are called with JSON.
+    pub descriptors: ModuleDescriptors,
     /// Ends the streams.
     pub stopped: ShutdownReceiver,
+}
+
+/// Where a call comes from.
+struct CallSource<'a> {
+    who: Who,
+    /// The account of its connection.
+    account: &'a Arc<Account>,
+    /// Whether another host has forwarded it.
+    is_forwarded: bool,
+}
+
+impl ClientService {
+    /// Makes the call of a `ClientRequest` at this host.
+    async fn write(&self, call: WriteCall, source: CallSource<'_>, terms: CallTerms) -> Result<Answer, Status> {
+        let CallSource { who, is_forwarded, .. } = source;
+        match self.machines.resolver.resolve_for_calls(&call.machine).await {
+            Ok(machine) => Ok(unary::write_or_read(machine, call, &who, terms).await?),
+            Err(refusal) => {
+                let CallTerms { timeout, connection_class, .. } = terms;
+                let write = UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class };
+                Box::pin(first_write::write(&self.machines, write)).await
+            }
+        }
+    }
+
+    /// Answers a call with `json`. Such a call arrives here even if its machine is on other hosts, and is forwarded
+    /// once it has its payload.
+    async fn answer_json(
+        &self,
+        mut call: Call,
+        json: Bytes,
+        source: CallSource<'_>,
+        mut terms: CallTerms,
+    ) -> Result<FinalAnswer, Status> {
+        let machines = &self.machines;
+        let account = source.account;
+        let effect = if matches!(call, Call::Write(_)) { Effect::Change } else { Effect::Read };
+        let (Call::Write(WriteCall { machine, method, payload, .. })
+        | Call::Read(ReadCall { machine, method, payload, .. })) = &mut call;
+        let target = forward::target(machines, machine, effect);
+        let json_call = JsonCall {
+            machines,
+            descriptors: &self.descriptors,
+            who: &source.who,
+            machine,
+            method,
+            target: target.clone(),
+        };
+        let reply_type = json_call.convert_request(json, payload, &mut terms.timeout).await?;
+        let answer = match (target, call) {
+            (Some(peer), call) => {
+                forward(machines.clone(), peer, source.who, terms.connection_class, call, terms.timeout)
+            }
+            (None, Call::Write(write)) => self.write(write, source, terms).await?,
+            (None, Call::Read(read)) => {
+                unary::read(machines.resolver.resolve_for_calls(&read.machine).await?, read, terms).await?
+            }
+        };
+        Ok(json::convert_reply(answer.finish(&self.subscriptions).await, reply_type, account).await)
+    }
 }
 
 #[tonic::async_trait]
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
-        let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
+        let connection_class =
+            release_message_buffer(&mut request, |call| call.json.as_mut().unwrap_or(&mut call.payload))?;
         let (headers, extensions, mut call) = request.into_parts();
         metadata::add_to_write(&headers, &mut call)?;
         let is_forwarded = has_host_identity(headers.as_ref());
@@ -52,21 +121,13 @@ impl Telegraft for ClientService {
         drop((headers, extensions));
         let caller =
             who.authorize_methods(&self.machines.host, Permission::Write, &call.machine, [call.method.as_str()])?;
-        let answer = match self.machines.resolver.resolve_for_calls(&call.machine).await {
-            Ok(machine) => {
-                // A read that is open to visitors must not let them add entries to the log.
-                let is_read = machine.reader.active().is_some_and(|active| active.is_query(&call.method) == Some(true));
-                if is_read {
-                    who.permit(&self.machines.host, Permission::Write, &call.machine)?;
-                }
-                unary::write(machine, call, CallTerms { caller, timeout, connection_class }).await?
-            }
-            Err(refusal) => {
-                let write = UnresolvedWrite { call, refusal, who, is_forwarded, timeout, connection_class };
-                Box::pin(first_write::write(&self.machines, write)).await?
-            }
+        let source = CallSource { who, account: &account, is_forwarded };
+        let terms = CallTerms { caller, timeout, connection_class };
+        let answer = match call.json.take() {
+            Some(json) => Box::pin(self.answer_json(Call::Write(call), json, source, terms)).await?,
+            None => self.write(call, source, terms).await?.finish(&self.subscriptions).await,
         };
-        let mut response = answer.finish(&self.subscriptions).await.into_response(Response::new)?;
+        let mut response = answer.into_response(Response::new)?;
         own_writes::record(&account, response.get_ref());
         if is_forwarded {
             // The relaying host does not decode the reply, and needs the index for its client's next read.
@@ -77,16 +138,25 @@ impl Telegraft for ClientService {
     }
 
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
-        let connection_class = release_message_buffer(&mut request, |call| &mut call.payload)?;
+        let connection_class =
+            release_message_buffer(&mut request, |call| call.json.as_mut().unwrap_or(&mut call.payload))?;
         let (headers, extensions, mut call) = request.into_parts();
         metadata::add_to_read(&headers, &mut call)?;
+        let host = &self.machines.host;
         let who = Who::from_extensions(&extensions);
-        let caller =
-            who.authorize_methods(&self.machines.host, Permission::Read, &call.machine, [call.method.as_str()])?;
-        let machine = self.machines.resolver.resolve_for_calls(&call.machine).await?;
-        let written = own_writes::newest_index(account_of(&extensions)?, headers.as_ref(), &machine.origin);
-        own_writes::require(&mut call, written);
+        let caller = who.authorize_methods(host, Permission::Read, &call.machine, [call.method.as_str()])?;
+        let account = account_of(&extensions)?;
         let terms = CallTerms { caller, timeout: timeout(headers.as_ref()), connection_class };
+        if let Some(json) = call.json.take() {
+            let origin = own_writes::origin_by_name(host, &call.machine).unwrap_or_default();
+            own_writes::require(&mut call, own_writes::newest_index(account, headers.as_ref(), &origin));
+            let source = CallSource { who, account, is_forwarded: has_host_identity(headers.as_ref()) };
+            let answer = Box::pin(self.answer_json(Call::Read(call), json, source, terms)).await?;
+            return answer.into_response(Response::new);
+        }
+        let machine = self.machines.resolver.resolve_for_calls(&call.machine).await?;
+        let written = own_writes::newest_index(account, headers.as_ref(), &machine.origin);
+        own_writes::require(&mut call, written);
         drop((headers, extensions));
         unary::read(machine, call, terms).await?.finish(&self.subscriptions).await.into_response(Response::new)
     }

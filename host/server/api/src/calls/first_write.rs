@@ -85,7 +85,8 @@ pub async fn write(machines: &Arc<Machines>, write: UnresolvedWrite) -> Result<A
         }
     };
     // A client without a time limit may wait for the answer as long as it likes.
-    Ok(unary::write(machine, call, CallTerms { caller, timeout: timeout.and(time_left()), connection_class }).await?)
+    let terms = CallTerms { caller, timeout: timeout.and(time_left()), connection_class };
+    Ok(unary::write_or_read(machine, call, &who, terms).await?)
 }
 
 /// Checks a first write, and creates its machine. `unknown` is the refusal for a machine that does not exist.

@@ -31,7 +31,7 @@ use telegraft_server_base::{
     refusal::{Cause, Refusal},
     telemetry::context::Context,
 };
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_cluster::machines::{Machines, failover::Effect};
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tokio::{
@@ -43,7 +43,7 @@ use tonic::{Status, Streaming};
 
 use super::{
     first_write::{self, UnresolvedWrite},
-    forward::forward,
+    forward::{self, forward},
     unary::{self, Answer, CallTerms, FinalAnswer},
 };
 use crate::{
@@ -359,7 +359,12 @@ async fn execute_call(
     let StreamContext { machines, metadata_machine, memory, .. } = context;
     let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
     let charge = memory.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
-    let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
+    let (Call::Write(WriteCall { machine, payload, json, .. }) | Call::Read(ReadCall { machine, payload, json, .. })) =
+        &mut call;
+    if json.is_some() {
+        let message = "a call of a stream cannot have `json`: use `payload`, or call ClientRequest or ClientQuery";
+        return Err(Refusal::bad_call(message).into());
+    }
     if naming::agreed_name(metadata_machine, machine)? != machine {
         metadata_machine.clone_into(machine);
     }
@@ -375,19 +380,14 @@ async fn execute_call(
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.authorize_call(&machines.host, permission, machine)?;
     let grant = CallGrant { machine: machine.clone(), permission, caller: caller.clone() };
-    if machines.forwarding.may_forward()
-        && let Some(peer) = match permission {
-            Permission::Write => machines.forwarding.forwarding_target_for_write(machine, false),
-            _ => machines.forwarding.forwarding_target(machine, false),
-        }
-        .or_else(|| machines.forwarding.target_if_replica_broken(machine))
-    {
+    let effect = if permission == Permission::Write { Effect::Change } else { Effect::Read };
+    if let Some(peer) = forward::target(machines, machine, effect) {
         let answer = forward(machines.clone(), peer, who, connection_class, call, timeout);
         return Ok(BegunCall { answer, grant, charge });
     }
     let terms = CallTerms { caller, timeout, connection_class };
     let answer = match (machines.resolver.resolve_for_calls(machine).await, call) {
-        (Ok(calls), Call::Write(write)) => unary::write(calls, write, terms).await?,
+        (Ok(calls), Call::Write(write)) => unary::write_or_read(calls, write, &who, terms).await?,
         (Err(refusal), Call::Write(call)) => {
             first_write::write(
                 machines,

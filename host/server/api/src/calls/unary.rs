@@ -4,23 +4,26 @@
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
+use telegraft_directory::Permission;
 use telegraft_machine::Read;
 use telegraft_proto::{
     internal::{Call, Caller},
-    v1::{CallReply, ReadCall, WriteCall},
+    v1::{CallReply, Consistency, ReadCall, WriteCall},
 };
 use telegraft_raft::Index;
+use telegraft_server_access::who::Who;
 use telegraft_server_base::{
     admission::memory::ConnectionClass,
     refusal::{AppliedStatus, Cause, Refusal},
 };
 use telegraft_server_cluster::machines::{calls::module_changed, resolved::ResolvedMachine};
 use telegraft_server_events::subscriptions::{Subscriptions, live::LiveStream};
-use tonic::{Response, Status, metadata::MetadataValue};
+use tonic::{Code, Response, Status, metadata::MetadataValue};
 
 use crate::codec::metadata::WAITED;
 
 /// Who makes a call, and on which terms.
+#[derive(Clone)]
 pub struct CallTerms {
     /// The caller, as the module sees it.
     pub caller: Option<Caller>,
@@ -88,6 +91,65 @@ pub struct WaitingCall {
     written_at: Option<Index>,
     /// The client's own deadline. `requests.timeout_max` does not limit the wait.
     deadline: Option<Instant>,
+}
+
+/// Has a write applied. If its method only reads, runs it as a linearizable read instead, which takes no log entry.
+pub async fn write_or_read(
+    machine: ResolvedMachine,
+    call: WriteCall,
+    who: &Who,
+    terms: CallTerms,
+) -> Result<Answer, Refusal> {
+    match is_read(&machine, &call.method) {
+        Some(false) => write(machine, call, terms).await,
+        Some(true) => Box::pin(read_linearizably(machine, call, who, terms)).await,
+        None => Box::pin(call_unknown_method(machine, call, who, terms)).await,
+    }
+}
+
+/// Whether a method only reads; `None` if the active module of this replica does not declare it.
+fn is_read(machine: &ResolvedMachine, method: &str) -> Option<bool> {
+    machine.reader.active()?.is_query(method)
+}
+
+/// Calls a method that this replica does not know. The log decides about it first: the module may declare no service,
+/// or the session may have the reply of an earlier module. But the method may also be a read of a module that this
+/// replica has not activated yet.
+async fn call_unknown_method(
+    machine: ResolvedMachine,
+    call: WriteCall,
+    who: &Who,
+    terms: CallTerms,
+) -> Result<Answer, Refusal> {
+    let refusal = match write(machine.clone(), call.clone(), terms.clone()).await {
+        Err(refusal) if refusal.cause == Cause::Rejected(Code::Unimplemented) => refusal,
+        answer => return answer,
+    };
+    machine.catch_up(terms.timeout).await?;
+    if is_read(&machine, &call.method) == Some(true) {
+        return read_linearizably(machine, call, who, terms).await;
+    }
+    Err(refusal)
+}
+
+/// Runs a read that was sent as a write. Its session is ignored, because a read may run any number of times.
+async fn read_linearizably(
+    machine: ResolvedMachine,
+    call: WriteCall,
+    who: &Who,
+    terms: CallTerms,
+) -> Result<Answer, Refusal> {
+    // A custom role may write without reading.
+    let caller = who.authorize_methods(&machine.host, Permission::Read, &call.machine, [call.method.as_str()])?;
+    let call = ReadCall {
+        machine: call.machine,
+        method: call.method,
+        payload: call.payload,
+        origin: call.origin,
+        consistency: Consistency::Linearizable.into(),
+        ..ReadCall::default()
+    };
+    read(machine, call, CallTerms { caller, ..terms }).await
 }
 
 /// Has a write applied.
@@ -169,7 +231,8 @@ async fn first_answer(
         let mut results = live.next().await?;
         match results.update.results.pop() {
             Some((_, _, Ok(payload))) => {
-                return Ok(CallReply { payload, index: results.update.index, origin: live.origin().to_owned() });
+                let origin = live.origin().to_owned();
+                return Ok(CallReply { payload, index: results.update.index, origin, json: None });
             }
             Some((_, _, Err(rejection))) if !rejection.cause.defers_answer() => {
                 return Err(Refusal::rejected(rejection));

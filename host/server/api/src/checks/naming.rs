@@ -13,7 +13,10 @@ use http::HeaderMap;
 use telegraft_ports::truncate_text;
 use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_base::refusal::Refusal;
-use telegraft_server_cluster::modules::{descriptors, fields::text_field};
+use telegraft_server_cluster::modules::{
+    descriptors,
+    fields::{has_field, text_field},
+};
 use telegraft_server_member::host::live_settings::LiveSettings;
 use tonic::Status;
 
@@ -73,6 +76,17 @@ static FIELDS: LazyLock<HashMap<String, (u32, MachineUse)>> = LazyLock::new(|| {
     with_field.collect()
 });
 
+/// For the path of each method that can carry a module's request as JSON: the number of that field.
+static JSON_FIELDS: LazyLock<HashMap<String, u32>> = LazyLock::new(|| {
+    let all = descriptors::methods().into_iter().map(|(name, method)| (format!("/{name}"), method));
+    let with_payload = all.filter(|(path, _)| path.starts_with(PAYLOAD_SERVICE));
+    with_payload.filter_map(|(path, method)| Some((path, method.input().get_field_by_name("json")?.number()))).collect()
+});
+
+/// In the extensions of a call whose message has JSON. It is not relayed as it is, but converted first (`calls::json`).
+#[derive(Clone, Copy)]
+pub struct HasJson;
+
 /// The name in a call's metadata; empty if there is none.
 ///
 /// # Errors
@@ -130,6 +144,9 @@ pub async fn resolve_machine(request: Request, live: &LiveSettings) -> Result<(R
     let explained = |status: Status| oversize(&status).unwrap_or(status);
     let first = messages.message().await.map_err(|status| explained(status).into_http())?;
     let Some(first) = first else { return Ok((Request::from_parts(head, Body::empty()), None)) };
+    if JSON_FIELDS.get(head.uri.path()).is_some_and(|field| has_field(first.clone(), *field)) {
+        head.extensions.insert(HasJson);
+    }
     let (first, name) = frame_with_machine(first, field, machine_use, &metadata_name)
         .map_err(|refusal| Status::from(refusal).into_http())?;
     let rest = messages.map_err(explained).map_ok(|message| framed(PLAIN, &message));

@@ -156,6 +156,9 @@ async fn route_call<F: Future<Output = Response>>(
         Err(refused) => return refused,
     };
     let Some(name) = name else { return next(request).await };
+    if request.extensions().get::<naming::HasJson>().is_some() {
+        return next(request).await;
+    }
     let host = &machines.host;
     let uri = request.uri().clone();
     let may_write = may_write(host, uri.path());

@@ -4,38 +4,30 @@
 //! only when a service reads the request's body, which is after the call was admitted. For a module on other hosts,
 //! this host calls `Modules/Describe` with the caller's own headers.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, request::Parts};
-use parking_lot::Mutex;
-use prost_reflect::{DescriptorPool, MethodDescriptor};
+use prost_reflect::MethodDescriptor;
 use telegraft_proto::v1::{DescribeModule, ModuleDescription};
 use telegraft_server_base::{
     refusal::{Cause, Refusal},
     telemetry::methods::Streams,
 };
-use telegraft_server_cluster::{
-    machines::{Machines, first_write::TemplateModule},
-    modules::{descriptors, json::check_maps},
-};
-use telegraft_server_member::{calling::refusals, host::live_settings::LiveSettings};
-use telegraft_server_rollouts::templates::cluster_module_info;
-use telegraft_wasm::decode_descriptors;
+use telegraft_server_cluster::{machines::Machines, modules::descriptors};
+use telegraft_server_member::host::live_settings::LiveSettings;
 use tonic::{Status, body::Body};
 
 use super::{bridge::GrpcBridge, head::ConnectHead};
 use crate::{
     checks::{naming, visitors::DescriptorLookup},
-    codec::metadata::CONSISTENCY,
     codec::{
         frames::{FrameReader, PLAIN, framed},
-        offload,
+        metadata::CONSISTENCY,
     },
+    descriptors::{ModuleDescriptors, method_in, refuse_undescribed},
     request::message_bytes_max,
 };
 
-/// Maximum number of modules whose descriptors are kept.
-const CACHED_MAX: usize = 64;
 const DESCRIBE: &str = "/telegraft.v1.Modules/Describe";
 
 /// What is known of a request's method before the call is made.
@@ -81,7 +73,9 @@ impl ModuleSource {
     /// committed entries.
     async fn look_up(&self, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let Some((request, inside)) = self.describe_with.as_deref() else {
-            return self.methods.find_locally(&self.machine, method, catches_up).await;
+            let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
+            let machines = self.methods.machines.as_ref().ok_or_else(starting)?;
+            return self.methods.descriptors.find_locally(machines, &self.machine, method, catches_up).await;
         };
         let mut request = request.clone();
         request
@@ -89,12 +83,7 @@ impl ModuleSource {
             .insert(CONSISTENCY, HeaderValue::from_static(if catches_up { "linearizable" } else { "local" }));
         // Asked for each call, since this host does not learn of the machine's activations.
         let described = describe(&self.machine, request, inside.clone()).await?;
-        let digest = described.module.unwrap_or_default().digest;
-        let decode = move || {
-            let refuse = |e| Refusal::new(Cause::BadModule, "the module's descriptors cannot be read").caused_by(e);
-            decode_descriptors(&described.service).map_err(refuse)
-        };
-        method_in(&self.methods.cached_descriptors(digest, decode).await?, method)
+        self.methods.descriptors.find_in(described, method).await
     }
 }
 
@@ -102,14 +91,13 @@ impl ModuleSource {
 pub struct Methods {
     machines: Option<Arc<Machines>>,
     live: Arc<LiveSettings>,
-    /// Descriptors that have passed the check, by the digests of their modules.
-    cache: Mutex<HashMap<String, DescriptorPool>>,
+    descriptors: ModuleDescriptors,
 }
 
 impl Methods {
     /// Creates the methods of a host with these settings.
     pub fn new(machines: Option<Arc<Machines>>, live: Arc<LiveSettings>) -> Self {
-        Self { machines, live, cache: Mutex::default() }
+        Self { machines, live, descriptors: ModuleDescriptors::default() }
     }
 
     /// Maximum size of a request's message, in bytes, as it is sent and after decompression.
@@ -188,57 +176,11 @@ impl Methods {
         let method = module.method(request.uri.path().trim_start_matches('/')).await;
         method.is_ok_and(|method| method.is_client_streaming())
     }
-
-    /// Finds a method of a machine that has a replica on this host, or that a first write would create.
-    async fn find_locally(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
-        let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
-        let machines = self.machines.as_ref().ok_or_else(starting)?;
-        if let Some(TemplateModule { module, service }) = machines.first_writes.module_for_first_write(machine).await? {
-            let digest = cluster_module_info(&module).digest;
-            return method_in(&self.cached_descriptors(digest, move || Ok(service.pool.clone())).await?, method);
-        }
-        let calls = machines.resolver.resolve_for_calls(machine).await?;
-        if catches_up {
-            calls.catch_up(None).await?;
-        }
-        // This fails with the refusal that a gRPC call of the method would get.
-        calls.is_query(method, None).await?;
-        let active = calls.reader.active().ok_or_else(|| not_served(method))?;
-        let pool = active.service.pool.clone();
-        method_in(&self.cached_descriptors(active.record.digest.to_string(), move || Ok(pool)).await?, method)
-    }
-
-    /// The checked descriptors of a module. `decode` provides them if they are not cached.
-    async fn cached_descriptors(
-        &self,
-        digest: String,
-        decode: impl FnOnce() -> Result<DescriptorPool, Refusal> + Send + 'static,
-    ) -> Result<DescriptorPool, Refusal> {
-        let cache = self.cache.lock().get(&digest).cloned();
-        if let Some(pool) = cache {
-            return Ok(pool);
-        }
-        let pool = offload::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
-        let mut cache = self.cache.lock();
-        if cache.len() >= CACHED_MAX {
-            cache.clear();
-        }
-        cache.insert(digest, pool.clone());
-        Ok(pool)
-    }
 }
 
 /// Whether a method belongs to one of the host's own services.
 pub fn is_own(method: &str) -> bool {
     method.split_once('/').is_some_and(|(service, _)| descriptors::POOL.get_service_by_name(service).is_some())
-}
-
-fn method_in(pool: &DescriptorPool, method: &str) -> Result<MethodDescriptor, Refusal> {
-    descriptors::method(pool, method).ok_or_else(|| not_served(method))
-}
-
-fn not_served(method: &str) -> Refusal {
-    Refusal::new(Cause::NotServed, format!("neither this host nor the active module has a method `{method}`"))
 }
 
 /// Asks for the description of a machine's active module, in the name of a request's caller.
@@ -249,11 +191,7 @@ async fn describe(machine: &str, mut request: Parts, inside: GrpcBridge) -> Resu
     let message_frame = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
     let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(message_frame))).await.into_parts();
     if let Some(status) = Status::from_header_map(&head.headers) {
-        // The client's own call has not been made, so the new refusal does not say that anything may have been applied.
-        let refusal = refusals::from_status(&status);
-        let cause = if refusal.cause == Cause::NoModule { Cause::NotServed } else { refusal.cause };
-        let message = "the machine's module cannot be described";
-        return Err(Refusal::new(cause, format!("{message}: {}", status.message())).with_leader(&refusal.leader));
+        return Err(refuse_undescribed(&status));
     }
     let mut frames = FrameReader::new(body, descriptors::MESSAGE_BYTES_MAX);
     let described = frames.next().await.ok().flatten().and_then(|(_, reply)| prost::Message::decode(reply).ok());

@@ -60,7 +60,7 @@ impl ResolvedMachine {
             ..Command::default()
         };
         match self.admit_and_submit(command, &call.method, deadline, connection_class).await {
-            Ok((index, payload)) => Ok(CallReply { payload, index, origin: self.origin.clone() }),
+            Ok((index, payload)) => Ok(CallReply { payload, index, origin: self.origin.clone(), json: None }),
             // Clients handle this like a write that has reached its `expires_index`.
             Err(refusal) if refusal.is_rejection(&Rejected::AttemptTooOld) => {
                 Err(Refusal { cause: Cause::WriteExpired, ..refusal })
@@ -296,7 +296,7 @@ impl ResolvedMachine {
             admitted.end(&answer);
         }
         let (index, payload) = recording.end(answer)?;
-        Ok(CallReply { payload, index, origin: self.origin.clone() })
+        Ok(CallReply { payload, index, origin: self.origin.clone(), json: None })
     }
 
     /// Has an operator's change applied, and waits until this host has applied it too, so that its next answer shows

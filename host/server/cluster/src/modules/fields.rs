@@ -28,3 +28,16 @@ pub fn text_field(mut message: Bytes, number: u32) -> Result<String, Refusal> {
     read().map_err(|error| Refusal::bad_call("the request is not a protobuf message").caused_by(error))?;
     Ok(text)
 }
+
+/// Whether an encoded message has a field. The search ends where the bytes are not a message.
+pub fn has_field(mut message: Bytes, number: u32) -> bool {
+    while let Ok((found, kind)) = encoding::decode_key(&mut message) {
+        if found == number {
+            return true;
+        }
+        if encoding::skip_field(kind, found, &mut message, DecodeContext::default()).is_err() {
+            break;
+        }
+    }
+    false
+}
