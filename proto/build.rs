@@ -42,6 +42,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/internal/v1/records.proto",
         ],
     ),
+    ("health", &["grpc/health/v1/health.proto"]),
     ("route", &["../guest/rust/build/proto/telegraft_route.proto"]),
     ("chat", &["chat/v1/chat.proto"]),
     ("beacon", &["beacon/v1/beacon.proto"]),

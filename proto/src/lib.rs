@@ -37,6 +37,14 @@ pub mod v1 {
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/telegraft.bin"));
 }
 
+/// gRPC's standard health service, as hosts serve it.
+pub mod health {
+    #![allow(clippy::all)]
+    include!(concat!(env!("OUT_DIR"), "/grpc.health.v1.rs"));
+    /// The package's serialized `google.protobuf.FileDescriptorSet`.
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/health.bin"));
+}
+
 /// The messages of a module's methods that answer HTTP routes.
 pub mod route {
     #![allow(clippy::all)]

@@ -72,8 +72,8 @@ async fn a_bad_call_is_refused_with_its_reason_on_every_host() -> Result<()> {
         ("a long method", long_method, &[Code::InvalidArgument, Code::Unimplemented]),
         ("an unknown machine", unknown_machine, &[Code::NotFound, Code::InvalidArgument]),
         ("a long client id", long_client, &[Code::InvalidArgument]),
-        ("a payload too large", oversize, &[Code::InvalidArgument]),
-        ("far too large a payload", flood, &[Code::InvalidArgument]),
+        ("a payload too large", oversize, &[Code::ResourceExhausted]),
+        ("far too large a payload", flood, &[Code::ResourceExhausted]),
     ];
     for (what, call, codes) in &cases {
         for (host, id) in cluster.clients().iter().zip(cluster.ids()) {

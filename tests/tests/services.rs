@@ -164,7 +164,8 @@ async fn compressed_messages_are_taken_up_to_the_same_size() -> Result<()> {
     // This reply has about ten kilobytes.
     let mut client = cluster.client(1)?.chat().send_compressed(CompressionEncoding::Gzip);
     let answer = client.create_user(CreateUserRequest { name: "a".repeat(16 << 20) }).await;
-    let unread = |status: &Status| status.code() == Code::InvalidArgument && status.message().contains("was not read");
+    let unread =
+        |status: &Status| status.code() == Code::ResourceExhausted && status.message().contains("was not read");
     ensure!(answer.as_ref().is_err_and(unread), "{answer:?}");
     cluster.passed()
 }

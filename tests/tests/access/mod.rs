@@ -99,7 +99,7 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
 
     let long = HealthCheckRequest { service: "a".repeat(2_000) };
     let checked = HealthClient::new(closed.cluster.client(1)?.channel()).check(long).await;
-    ensure!(checked.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument), "{checked:?}");
+    ensure!(checked.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted), "{checked:?}");
 
     refused(&closed.run(1, "", "status").await?, &["the status was refused", "UNAUTHENTICATED"])?;
     for shown in ["machine list", "status --machine other"] {

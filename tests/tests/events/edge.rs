@@ -160,8 +160,8 @@ async fn over_web(host: SocketAddr, signal: &Signal) -> Result<()> {
     })
     .await?;
     for (kind, body) in [("application/json", b"{}".to_vec()), ("application/proto", Vec::new())] {
-        call(listen, kind, body).send(host).await?.error(415, "invalid_argument", "streams")?;
+        call(listen, kind, body).send(host).await?.error(415, "unknown", "streams")?;
     }
     let unary = call(&format!("/{RUN}"), "application/connect+proto", framed(0, &[]));
-    unary.send(host).await?.error(415, "invalid_argument", "does not stream").map(drop)
+    unary.send(host).await?.error(415, "unknown", "does not stream").map(drop)
 }

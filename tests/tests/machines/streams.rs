@@ -61,7 +61,7 @@ async fn each_call_of_a_stream_is_answered_on_its_own() -> Result<()> {
     let mut stream = CallStream::open(cluster.client(follower)?).await?;
     ensure!(version_after_put(&mut stream, "", 3).await? == 1_502);
     let end = stream.call(put("", 3 << 20, 4)).await.err().context("a huge message was read")?;
-    fails::<()>(Err(end.downcast()?), Code::InvalidArgument, "BAD_CALL")?;
+    fails::<()>(Err(end.downcast()?), Code::ResourceExhausted, "BAD_CALL")?;
     cluster.passed()
 }
 

@@ -75,7 +75,7 @@ async fn older_reflection_works_and_what_is_unknown_is_named() -> Result<()> {
         let answer = call.send_over(Version::HTTP_2, host).await?;
         ensure!(answer.header("grpc-status") == code && answer.header("grpc-message").contains(word), "{answer:?}");
     }
-    call(GET).send(host).await?.error(415, "invalid_argument", "gRPC needs HTTP/2")?;
+    call(GET).send(host).await?.error(415, "unknown", "gRPC needs HTTP/2")?;
     cluster.passed()
 }
 

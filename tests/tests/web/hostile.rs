@@ -19,6 +19,7 @@ use crate::access::closed::{ADMIN, Closed};
 
 const APP: &str = "https://app.example.com";
 const INVALID: &str = "invalid_argument";
+const EXHAUSTED: &str = "resource_exhausted";
 
 fn preflight(origin: &str) -> Call {
     let call = Call::new(Method::OPTIONS, PUT).with("origin", origin).with("access-control-request-method", "POST");
@@ -106,18 +107,18 @@ async fn large_and_slow_requests_are_refused() -> Result<()> {
 
     let too_long = "far more than this host accepts";
     let large = Call::post(PUT, "application/proto", vec![0; 70 << 10]);
-    large.send_over(http::Version::HTTP_2, host).await?.error(400, INVALID, too_long)?;
+    large.send_over(http::Version::HTTP_2, host).await?.error(429, EXHAUSTED, too_long)?;
     for name in ["gzip", "zstd"] {
         let bomb = compressed(name, &vec![b' '; 8 << 20])?;
         ensure!(bomb.len() < 60 << 10, "it would be refused for its own size");
         let unary = Call::post(PUT, "application/json", bomb.clone()).with("content-encoding", name);
-        unary.send(host).await?.error(400, INVALID, too_long)?;
+        unary.send(host).await?.error(429, EXHAUSTED, too_long)?;
         let stream = Call::post("/telegraft.v1.Modules/Upload", STREAM, framed(1, &bomb));
         let (_, end) = stream.with("connect-content-encoding", name).send(host).await?.streamed()?;
-        checked(&end["error"], INVALID, too_long)?;
+        checked(&end["error"], EXHAUSTED, too_long)?;
     }
     let announced = Call::post("/telegraft.v1.Modules/Upload", STREAM, &b"\0\xff\xff\xff\xff"[..]);
-    checked(&announced.send(host).await?.streamed()?.1["error"], INVALID, too_long)?;
+    checked(&announced.send(host).await?.streamed()?.1["error"], EXHAUSTED, too_long)?;
     let headers = Call::json(STATUS, &json!({})).with("cookie", &"a".repeat(100 << 10));
     headers.send(host).await?.error(431, INVALID, "the headers have")?;
 

@@ -1,10 +1,11 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile
-//! pages and clients in `hostile`, what gRPC clients expect in `grpc`, what the console needs in `console`, which
-//! machine a call reaches in `naming`, replicas that are `behind`, JSON in calls `by_name`, the WebSocket in `socket`,
+//! pages and clients in `hostile`, what gRPC clients expect in `grpc`, unusual calls in `conformance`, what the console
+//! needs in `console`, which machine a call reaches in `naming`, replicas that are `behind`, JSON in calls `by_name`, the WebSocket in `socket`,
 //! `proxies`, and one table for all `transports`.
 
 mod behind;
 mod by_name;
+mod conformance;
 mod console;
 mod grpc;
 mod hostile;
@@ -82,26 +83,27 @@ async fn a_wrong_request_is_told_what_is_wrong() -> Result<()> {
     let valid = Call::json(PUT, &json!({"key": "a"}));
     let invalid = "invalid_argument";
     let unimplemented = "unimplemented";
+    let unknown = "unknown";
     let cases = [
         (Call::json(PUT, &json!({"kye": "a"})), 400, invalid, "kv.v1.PutRequest {key, value}: unrecognized field"),
         (Call::post(PUT, "application/json", "{} {}"), 400, invalid, "trailing characters"),
-        (Call::json("/kv.v1.Kv/Nothing", &json!({})), 501, unimplemented, "nor the active module `kv`"),
-        (Call::post("/no.Such/Service", "application/proto", ""), 501, unimplemented, "no.Such/Service"),
-        (Call::json("/telegraft.v1.Cluster/Nothing", &json!({})), 501, unimplemented, "Cluster/Nothing"),
+        (Call::json("/kv.v1.Kv/Nothing", &json!({})), 404, unimplemented, "nor the active module `kv`"),
+        (Call::post("/no.Such/Service", "application/proto", ""), 404, unimplemented, "no.Such/Service"),
+        (Call::json("/telegraft.v1.Cluster/Nothing", &json!({})), 404, unimplemented, "Cluster/Nothing"),
         (valid.clone().with("telegraft-machine", "nowhere"), 404, "not_found", "nowhere"),
         (valid.clone().with("content-encoding", "br"), 501, unimplemented, "use gzip, zstd or identity"),
         (valid.clone().with("content-encoding", "gzip"), 400, invalid, "not valid gzip"),
         (valid.clone().with("connect-timeout-ms", "-1"), 400, invalid, "connect-timeout-ms"),
         (valid.clone().with("connect-protocol-version", "2"), 400, invalid, "must be 1"),
-        (Call::post(PUT, "application/x-www-form-urlencoded", "{}"), 415, invalid, "must be application/json"),
-        (Call::post(PUT, "application/grpc-web+json", ""), 415, invalid, "only binary"),
-        (Call::post(PUT, "application/grpc+json", ""), 415, invalid, "only binary"),
-        (Call::new(Method::DELETE, PUT).with("content-type", "application/grpc"), 405, invalid, "use POST"),
-        (Call::post(PUT, STREAM, ""), 415, invalid, "does not stream"),
-        (Call::json("/grpc.health.v1.Health/Watch", &json!({})), 415, invalid, "streams"),
-        (Call::new(Method::GET, GET), 415, invalid, "encoding=json"),
+        (Call::post(PUT, "application/x-www-form-urlencoded", "{}"), 415, unknown, "must be application/json"),
+        (Call::post(PUT, "application/grpc-web+json", ""), 415, unknown, "only binary"),
+        (Call::post(PUT, "application/grpc+json", ""), 415, unknown, "only binary"),
+        (Call::new(Method::DELETE, PUT).with("content-type", "application/grpc"), 405, unknown, "use POST"),
+        (Call::post(PUT, STREAM, ""), 415, unknown, "does not stream"),
+        (Call::json("/grpc.health.v1.Health/Watch", &json!({})), 415, unknown, "streams"),
+        (Call::new(Method::GET, GET), 415, unknown, "encoding=json"),
         (Call::new(Method::GET, &format!("{GET}?encoding=proto&message=%0A%01%FF")), 400, invalid, "base64=1"),
-        (Call::new(Method::DELETE, PUT), 405, invalid, "use POST"),
+        (Call::new(Method::DELETE, PUT), 405, unknown, "use POST"),
         (Call::new(Method::GET, "/metrics"), 404, invalid, "http_listen"),
     ];
     for version in VERSIONS {
@@ -146,7 +148,7 @@ async fn get_calls_reads_and_only_reads() -> Result<()> {
             in_url(PUT, "encoding=proto", &put(key, b"blue")),
             Call::get("/telegraft.v1.Machines/Create", &json!({"name": "other"})),
         ] {
-            write.send_over(version, host).await?.error(405, "invalid_argument", "NO_SIDE_EFFECTS")?;
+            write.send_over(version, host).await?.error(405, "unknown", "NO_SIDE_EFFECTS")?;
         }
     }
     for read in [
@@ -190,7 +192,7 @@ async fn a_cluster_is_created_and_gets_its_module_by_connect_alone() -> Result<(
         let (replies, end) = upload(&parts[..parts.len() - 1], version).await?;
         ensure!(replies.is_empty(), "{replies:?}");
         checked(&end["error"], "invalid_argument", "ends inside a message")?;
-        checked(&upload(&framed(1, b"{}"), version).await?.1["error"], "invalid_argument", "has the flags 1")?;
+        checked(&upload(&framed(1, b"{}"), version).await?.1["error"], "internal", "has the flags 1")?;
         let (replies, end) = upload(&parts, version).await?;
         ensure!(end == json!({}) && replies.len() == 1 && replies[0]["name"] == "kv", "{replies:?} {end}");
         let activate = Call::json("/telegraft.v1.Modules/Activate", &json!({"digest": replies[0]["digest"]}));
@@ -271,10 +273,10 @@ async fn every_host_serves_every_protocol_also_without_a_replica() -> Result<()>
         ensure!(missing.header("grpc-status") == "5" && !missing.header("grpc-status-details-bin").is_empty());
 
         ensure!(send(Call::get(GET, &json!({"key": key}))).await?.reply()?["value"] == "cmVk");
-        send(Call::get(PUT, &json!({"key": key}))).await?.error(405, "invalid_argument", "NO_SIDE_EFFECTS")?;
+        send(Call::get(PUT, &json!({"key": key}))).await?.error(405, "unknown", "NO_SIDE_EFFECTS")?;
         send(Call::json(PUT, &json!({"key": 1}))).await?.error(400, "invalid_argument", "kv.v1.PutRequest")?;
         send(Call::json(GET, &json!({"key": "missing"}))).await?.error(404, "not_found", "")?;
-        send(Call::json(CREATE_USER, &json!({}))).await?.error(501, "unimplemented", "CreateUser")?;
+        send(Call::json(CREATE_USER, &json!({}))).await?.error(404, "unimplemented", "CreateUser")?;
         // The host's own services name the machine in the message.
         let modules = Call::json("/telegraft.v1.Modules/List", &json!({"machine": "solo"}));
         ensure!(modules.send_over(version, host).await?.reply()?["modules"][0]["name"] == "kv");

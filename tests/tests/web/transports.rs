@@ -129,7 +129,7 @@ async fn a_call_gets_the_same_headers_checks_limits_compression_and_metrics_by_e
         ("key", vec![("authorization", "Bearer unknown")], failed(Code::Unauthenticated)),
         ("key", vec![("authorization", &stranger), ("telegraft-machine", "main")], failed(Code::PermissionDenied)),
         ("key", vec![token, ("telegraft-consistency", "soon")], failed(Code::InvalidArgument)),
-        (&long, vec![token], failed(Code::InvalidArgument)),
+        (&long, vec![token], failed(Code::ResourceExhausted)),
         ("missing", vec![token], failed(Code::NotFound)),
     ];
     for transport in [Transport::Grpc, Transport::GrpcWeb, Transport::Connect, Transport::Socket] {

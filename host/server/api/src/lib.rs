@@ -59,6 +59,7 @@ pub mod waiting;
 pub mod web;
 
 use telegraft_proto::{
+    health::health_server::HealthServer,
     internal::{enrollment_server::EnrollmentServer, peer_server::PeerServer},
     v1::{
         access_server::AccessServer, alarms_server::AlarmsServer, authorities_server::AuthoritiesServer,
@@ -75,7 +76,6 @@ use telegraft_server_base::process::faults::{Faults, spawn_task};
 use telegraft_server_cluster::modules::descriptors::HEALTH_MESSAGE_BYTES_MAX;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::service::Routes;
-use tonic_health::pb::health_server::HealthServer;
 
 use self::{
     calls::{by_name::ClientService, size_limit::LimitedServer},

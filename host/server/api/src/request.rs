@@ -11,6 +11,8 @@ use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::host::live_settings::LiveSettings;
 use tonic::{Code, Request, Status};
 
+const GRPC_TIMEOUT: &str = "grpc-timeout";
+
 /// Makes a service, or the server of one call, accept the compressions that clients may use. The transport does not
 /// compress replies. The size limit applies to the decompressed message.
 macro_rules! taking_compressed {
@@ -31,8 +33,8 @@ pub fn message_bytes_max(live: &LiveSettings) -> usize {
 }
 
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
-/// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown
-/// method, which has no message.
+/// for a compressed message; neither has the reason that tells clients not to retry. Also explains its error for an
+/// unknown method, which has no message.
 pub fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
     // The host's own refusals have details, and need not be decoded.
     if response.headers().contains_key(Status::GRPC_STATUS_DETAILS) {
@@ -51,7 +53,7 @@ pub fn oversize(status: &Status) -> Option<Status> {
     // A module may refuse a call with the same code. Its refusal has details, the transport's error has none.
     let is_unread = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) && status.details().is_empty();
     let message = "the message is far larger than this host accepts (requests.payload_bytes_max), and was not read";
-    is_unread.then(|| Refusal::bad_call(message).into())
+    is_unread.then(|| Refusal::new(Cause::MessageTooLarge, message).into())
 }
 
 /// The caller of a request, its time limit, and its message.
@@ -68,7 +70,7 @@ pub fn set_timeout(headers: &mut HeaderMap, time_left: Duration) {
         millis => format!("{}S", (millis / 1000).min(MAX)),
     };
     if let Ok(value) = text.parse() {
-        headers.insert("grpc-timeout", value);
+        headers.insert(GRPC_TIMEOUT, value);
     }
 }
 
@@ -81,10 +83,22 @@ pub fn page_size(limit: u32, default: usize, max: usize) -> Result<usize, Refusa
     }
 }
 
+/// Refuses a call whose time limit is malformed, or over already.
+pub fn check_timeout(headers: &HeaderMap) -> Result<(), Refusal> {
+    let Some(text) = headers.get(GRPC_TIMEOUT) else { return Ok(()) };
+    match timeout(headers) {
+        None => Err(Refusal::bad_call(format!(
+            "`{GRPC_TIMEOUT}` must have 1 to 8 digits and one of the units H, M, S, m, u and n, but is {text:?}"
+        ))),
+        Some(Duration::ZERO) => Err(Refusal::new(Cause::Deadline, "the deadline had passed before the call began")),
+        Some(_) => Ok(()),
+    }
+}
+
 /// The client's `grpc-timeout` (gRPC over HTTP/2, "Timeout"): up to eight digits and a unit. `None` if it is absent or
-/// malformed, as the specification requires.
+/// malformed, which [`check_timeout`] refuses.
 pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    let text = headers.get("grpc-timeout")?.to_str().ok()?;
+    let text = headers.get(GRPC_TIMEOUT)?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;

@@ -137,8 +137,14 @@ pub enum Cause {
     ReadFailed,
     /// The read failed because this host has no disk space, memory or file descriptors left for it.
     ReadExhausted,
-    /// The call itself is invalid, for example too large or with a malformed field.
+    /// The call itself is invalid, for example because a field is malformed.
     BadCall,
+    /// A message is larger than the host accepts. Unlike an overload, that does not pass.
+    MessageTooLarge,
+    /// The call has no message or several, although its method takes exactly one.
+    MessageCount,
+    /// A message's frame has flags that the call's headers do not allow.
+    BadFrame,
     /// The call names a machine or a host that does not exist.
     NoSuchTarget,
     /// The host that should lead has no vote.
@@ -230,6 +236,9 @@ const WIRE_FORMS: &[(Cause, Code, &str)] = &[
     (Cause::ReadFailed, Code::Unavailable, "READ_FAILED"),
     (Cause::ReadExhausted, Code::ResourceExhausted, "READ_FAILED"),
     (Cause::BadCall, Code::InvalidArgument, "BAD_CALL"),
+    (Cause::MessageTooLarge, Code::ResourceExhausted, "BAD_CALL"),
+    (Cause::MessageCount, Code::Unimplemented, "BAD_CALL"),
+    (Cause::BadFrame, Code::Internal, "BAD_CALL"),
     (Cause::NoSuchTarget, Code::NotFound, "BAD_CALL"),
     (Cause::NoVote, Code::FailedPrecondition, "BAD_CALL"),
     (Cause::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),

@@ -31,6 +31,7 @@ use telegraft_proto::{
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Status, transport::Endpoint};
+use tonic_types::StatusExt as _;
 
 /// Length of the head of a gRPC message: whether it is compressed, and its length.
 const HEAD_BYTES: usize = 5;
@@ -316,5 +317,9 @@ fn connection_failure(error: impl Display) -> Status {
 /// Whether a retry can succeed.
 pub fn is_transient(status: &Status) -> bool {
     use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable, Unknown};
+    // A message that is too large has the code of an overload.
+    if status.get_details_error_info().is_some_and(|info| info.reason == "BAD_CALL") {
+        return false;
+    }
     matches!(status.code(), Unavailable | DeadlineExceeded | Cancelled | ResourceExhausted | Unknown | Aborted)
 }

@@ -5,7 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use telegraft_directory::Permission;
 use telegraft_proto::{
     MACHINE_METADATA,
@@ -40,6 +40,7 @@ use crate::{
             POSITION_METADATA, ReadConsistency, add_to_read, consistency, refuse_write_options, response, text,
             write_call,
         },
+        single_message::single_message,
     },
     events::subscriptions::{MessageForm, respond},
     own_writes,
@@ -125,13 +126,17 @@ impl NativeService {
         let (mut head, body) = request.into_parts();
         let bytes_max = message_bytes_max(&self.machines.host.live);
         let encoding = head.headers.remove(GRPC_ENCODING);
+        let body = if found.method.streams_requests { body } else { single_message(body) };
         let mut requests = match codec::unary::messages(encoding, body, bytes_max).await {
             Ok(requests) => requests.boxed(),
             Err(failed) => return failed,
         };
         if !found.method.streams_requests {
-            let missing = Refusal::bad_call("the call has no message");
-            requests = requests.chain(stream::iter([Err(missing.into())])).boxed();
+            // The request is read to its end first, so that no step runs if a second message follows.
+            requests = match requests.try_collect::<Vec<_>>().await {
+                Ok(only_message) => stream::iter(only_message).map(Ok).boxed(),
+                Err(status) => return status.into_http(),
+            };
         }
         let response = self.begin_stream(found, head, requests).await;
         response

@@ -118,6 +118,8 @@ fn requirement_of_path(path: &str) -> Requirement {
         Some(method) => requirement_of_own_method(method).unwrap_or(Requirement::OfCluster(Access)),
         // Load balancers and orchestrators send no credentials.
         None if descriptors::is_health(path) => Requirement::Public,
+        // The list names the services of all machines.
+        None if path == "/grpc.health.v1.Health/List" => Requirement::OfCluster(Inspect),
         None if descriptors::is_reflection(path) => Requirement::Call(Describe),
         None => Requirement::OfModule,
     }

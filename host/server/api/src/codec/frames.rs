@@ -9,7 +9,7 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use http::HeaderMap;
 use http_body_util::BodyExt as _;
-use telegraft_server_base::refusal::Refusal;
+use telegraft_server_base::refusal::{Cause, Refusal};
 use tonic::{Status, body::Body};
 
 /// Flags of a message as it is.
@@ -47,10 +47,11 @@ pub fn only_message(data: &[u8]) -> Option<&[u8]> {
 
 /// The refusal of a message that is longer than `bytes_max`, as it was sent or after decompression.
 pub fn too_long(bytes_max: usize) -> Refusal {
-    Refusal::bad_call(format!(
+    let message = format!(
         "the message has more than {bytes_max} bytes, far more than this host accepts (requests.payload_bytes_max), and \
          was not read"
-    ))
+    );
+    Refusal::new(Cause::MessageTooLarge, message)
 }
 
 /// Reads the messages of a body.

@@ -5,4 +5,5 @@ pub mod compression;
 pub mod frames;
 pub mod metadata;
 pub mod offload;
+pub mod single_message;
 pub mod unary;

@@ -19,6 +19,7 @@ use tonic::{
 use super::{
     compression::GRPC_ENCODING,
     frames::{PLAIN, framed, only_message},
+    single_message::single_message,
 };
 use crate::request::taking_compressed;
 
@@ -36,7 +37,7 @@ pub async fn read(request: http::Request<Body>, bytes_max: usize) -> Result<Requ
         }
     }
     // In a box, so that a call does not hold the decoder's memory while it waits.
-    Box::pin(decode(http::Request::from_parts(head, body), bytes_max)).await
+    Box::pin(decode(http::Request::from_parts(head, single_message(body)), bytes_max)).await
 }
 
 /// The result of [`take_whole_message`].
@@ -217,10 +218,13 @@ mod tests {
     #[test]
     fn a_request_without_a_readable_message_is_refused() {
         let whole = framed(PLAIN, b"hello");
-        assert_eq!(read_parts(&[]), Err(Some(Code::Internal)));
+        assert_eq!(read_parts(&[]), Err(Some(Code::Unimplemented)));
         assert_eq!(read_parts(&[&whole[..7]]), Err(Some(Code::Internal)));
         assert_eq!(read_parts(&[&framed(1, b"hello")]), Err(Some(Code::Internal)));
         assert_eq!(read_parts(&[&framed(PLAIN, b"hello!")]), Err(Some(Code::OutOfRange)));
-        assert!(read_parts(&[&whole, &[9; 5]]).is_err());
+        let two = [&whole[..], &framed(PLAIN, b"")].concat();
+        for at in 0..=two.len() {
+            assert_eq!(read_parts(&[&two[..at], &two[at..]]), Err(Some(Code::Unimplemented)), "divided at {at}");
+        }
     }
 }

@@ -9,12 +9,17 @@ mod call_telemetry;
 pub mod relayed_calls;
 pub mod relayed_writes;
 
-use std::{convert::Infallible, pin::pin, sync::Arc};
+use std::{
+    collections::HashSet,
+    convert::Infallible,
+    pin::pin,
+    sync::{Arc, LazyLock},
+};
 
 use axum::{extract::Request, response::Response};
 use futures::{FutureExt as _, future::BoxFuture};
 use telegraft_server_access::guard::Guard;
-use telegraft_server_cluster::machines::Machines;
+use telegraft_server_cluster::{machines::Machines, modules::descriptors};
 use telegraft_server_events::subscriptions::Subscriptions;
 use telegraft_server_transport::listen::ShutdownReceiver;
 use tonic::{body::Body, service::Routes};
@@ -23,12 +28,19 @@ use tower::Service as _;
 use crate::{
     calls::native::NativeService,
     checks::admission,
+    codec::single_message::single_message,
     relay::outgoing,
     request::{explain_oversize, message_bytes_max},
 };
 
 /// The beginnings of the paths that may belong to the host's own services.
 const HOST_PATH_PREFIXES: [&str; 2] = ["/telegraft.", "/grpc."];
+
+/// The paths of the host's own methods that take exactly one message.
+static SINGLE_MESSAGE_PATHS: LazyLock<HashSet<String>> = LazyLock::new(|| {
+    let methods = descriptors::methods().into_iter().filter(|(_, method)| !method.is_client_streaming());
+    methods.map(|(name, _)| format!("/{name}")).collect()
+});
 
 /// The response to a call, once its head is there.
 pub type AnswerFuture = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
@@ -105,6 +117,8 @@ impl CallPipeline {
         if !HOST_PATH_PREFIXES.iter().any(|own| request.uri().path().starts_with(own)) {
             return self.native.serve(request).map(explain_oversize).boxed();
         }
+        let takes_one_message = SINGLE_MESSAGE_PATHS.contains(request.uri().path());
+        let request = if takes_one_message { request.map(single_message) } else { request };
         let answer = self.host_services.clone().call(request);
         answer.map(|Ok(response)| explain_oversize(response.map(axum::body::Body::new))).boxed()
     }

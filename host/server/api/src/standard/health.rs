@@ -5,6 +5,10 @@
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
+use telegraft_proto::health::{
+    HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse,
+    health_check_response::ServingStatus, health_server::Health,
+};
 use telegraft_server_base::{
     process::periodic,
     refusal::{Cause, Refusal},
@@ -20,12 +24,12 @@ use tokio_stream::{
     wrappers::{IntervalStream, WatchStream},
 };
 use tonic::{Request, Response, Status};
-use tonic_health::pb::{
-    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
-};
 
 /// Interval at which the [`Reporter`] updates the health of all services.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of services in a reply of `List`, as gRPC's health protocol sets it.
+const LISTED_MAX: usize = 100;
 
 /// What a machine's name follows in the name of a service. No service has a slash in its name.
 const MACHINE_PREFIX: &str = "machine/";
@@ -169,6 +173,16 @@ impl Health for HealthService {
                 Err(Refusal::new(Cause::NoSuchTarget, message).into())
             }
         }
+    }
+
+    async fn list(&self, _: Request<HealthListRequest>) -> Result<Response<HealthListResponse>, Status> {
+        let known = self.statuses.borrow().clone();
+        if known.len() > LISTED_MAX {
+            let message = format!("this host has more than {LISTED_MAX} services: ask for each of them with Check");
+            return Err(Refusal::new(Cause::MessageTooLarge, message).into());
+        }
+        let statuses = known.iter().map(|(name, status)| (name.clone(), answer(*status))).collect();
+        Ok(Response::new(HealthListResponse { statuses }))
     }
 
     type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;

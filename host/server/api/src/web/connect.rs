@@ -103,7 +103,7 @@ pub async fn answer(inside: GrpcBridge, methods: Arc<Methods>, request: Request<
 /// The response to a request whose head is wrong. If that is a `stream`, its client looks for the error in the last
 /// message.
 fn bad_head_response(failure: Failure, stream: Option<ConnectForm>) -> Response<Body> {
-    let Some(form) = stream else { return failure.into_response() };
+    let Some(form) = stream else { return failure.for_connect().into_response() };
     let end = framed(END_OF_STREAM, json!({"error": failure.to_json()}).to_string().as_bytes());
     let mut response = response(form.content_type, Body::new(Full::new(end)));
     response.headers_mut().insert(form.accept_header(), HeaderValue::from_static("zstd, gzip"));
@@ -198,6 +198,11 @@ impl ConnectCall {
         Err(Failure::with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, format!("`{}` {advice}", self.head.method)))
     }
 
+    /// Whether this host has found the method.
+    fn is_method_known(&self) -> bool {
+        self.method.get().is_some() || self.local_streams.is_some()
+    }
+
     /// The descriptor with which messages are converted; `None` if they are binary.
     fn json_descriptor(&self) -> Option<&MethodDescriptor> {
         if self.head.form.is_json { self.method.get() } else { None }
@@ -223,7 +228,7 @@ impl ConnectCall {
             let Some((flags, message)) = frames.next().await? else { return Ok(None) };
             if flags != PLAIN && (flags != COMPRESSED || call.head.compression.is_none()) {
                 let message = format!("a message has the flags {flags}: use 0, or 1 with `connect-content-encoding`");
-                return Err(Failure::from(Refusal::bad_call(message)));
+                return Err(Failure::from(Refusal::new(Cause::BadFrame, message)));
             }
             let message = call.convert_request(message, flags == COMPRESSED, module.as_ref()).await?;
             Ok(Some((message, (call, frames, module))))
@@ -346,7 +351,8 @@ impl Replies {
         };
         let ((flags, reply), head) = match reply {
             Ok(reply) => (reply, &self.call.head),
-            Err(failure) => return failure.into_response(),
+            Err(failure) if self.call.is_method_known() => return failure.for_connect().into_response(),
+            Err(failure) => return failure.of_unknown_method().for_connect().into_response(),
         };
         let mut response = response(head.form.content_type, Body::new(Full::new(reply)));
         if flags == COMPRESSED

@@ -8,8 +8,9 @@ use http_body_util::Full;
 use prost::Message as _;
 use prost_reflect::DescriptorPool;
 use serde_json::{Value, json};
-use telegraft_server_base::refusal::{AppliedStatus, Refusal};
+use telegraft_server_base::refusal::{AppliedStatus, Cause, Refusal};
 use telegraft_server_cluster::modules::{descriptors, json::to_json};
+use telegraft_server_member::calling::refusals;
 use tonic::{Code, Status, body::Body};
 
 /// Connect's name and HTTP status for each gRPC code ("Error Codes" in the protocol's reference).
@@ -69,6 +70,23 @@ impl Failure {
     pub fn after_call_began(self) -> Self {
         let refusal = Refusal::bad_call(self.status.message().to_owned()).with_applied(AppliedStatus::Unknown);
         Self { status: refusal.into(), ..self }
+    }
+
+    /// The failure as Connect reports it. To Connect, a wrong HTTP method or content type is no call, and has no code
+    /// of its own.
+    pub fn for_connect(self) -> Self {
+        if !matches!(self.http, StatusCode::METHOD_NOT_ALLOWED | StatusCode::UNSUPPORTED_MEDIA_TYPE) {
+            return self;
+        }
+        let details = Bytes::copy_from_slice(self.status.details());
+        Self { status: Status::with_details(Code::Unknown, self.status.message(), details), ..self }
+    }
+
+    /// The failure of a call whose method this host does not know. If no other host serves the method either, it has
+    /// the HTTP status of any unknown path.
+    pub fn of_unknown_method(self) -> Self {
+        let is_not_served = refusals::from_status(&self.status).cause == Cause::NotServed;
+        if is_not_served { Self { http: StatusCode::NOT_FOUND, ..self } } else { self }
     }
 
     /// The failure with the types of its module, so that [`Self::to_json`] can show the module's details.

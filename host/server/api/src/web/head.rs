@@ -5,6 +5,7 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use http::{Method, StatusCode, request::Parts};
+use mime::Mime;
 use telegraft_server_base::refusal::Refusal;
 
 use super::failure::Failure;
@@ -109,11 +110,25 @@ fn method_in_path(path: &str) -> Result<String, Failure> {
     Ok(method.to_owned())
 }
 
+/// Parses a content type as a media type (RFC 9110, section 8.3.1). `None` if it is malformed.
+pub fn media_type(content_type: &str) -> Option<Mime> {
+    // The library does not know that spaces may precede a semicolon.
+    content_type.split(';').map(str::trim).collect::<Vec<_>>().join(";").parse().ok()
+}
+
 /// The form that a content type stands for. The error tells clients of gRPC and gRPC-Web why they have ended up here.
 fn form_of_content_type(content_type: &str) -> Result<ConnectForm, Failure> {
-    let (name, parameter) = content_type.split_once(';').unwrap_or((content_type, ""));
-    let is_utf8 = ["", "charset=utf-8"].iter().any(|known| known.eq_ignore_ascii_case(parameter.trim()));
-    let form = FORMS.into_iter().find(|form| is_utf8 && form.content_type.eq_ignore_ascii_case(name.trim()));
+    let media_type = media_type(content_type);
+    let name = media_type.as_ref().map_or("", Mime::essence_str);
+    let form = FORMS.into_iter().find(|form| form.content_type == name);
+    let charset = media_type.as_ref().and_then(|media_type| media_type.get_param(mime::CHARSET));
+    if let Some(charset) = charset
+        && form.is_some_and(|form| form.is_json)
+        && !charset.as_str().eq_ignore_ascii_case("utf-8")
+    {
+        let message = format!("JSON must be in UTF-8, but the header `content-type` has the charset `{charset}`");
+        return Err(Failure::with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
     form.ok_or_else(|| {
         let message = if name.starts_with("application/grpc-web") {
             "gRPC-Web takes only binary messages here: use application/grpc-web+proto, or Connect for JSON".to_owned()

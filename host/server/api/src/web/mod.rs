@@ -44,6 +44,7 @@ use std::{
 use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body_util::BodyExt as _;
+use mime::Mime;
 use telegraft_server_access::visitors::DevPageRequest;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
 use telegraft_server_member::host::{confirmations::ConfirmedDirectory, live_settings::LiveSettings};
@@ -275,10 +276,14 @@ impl Web {
     /// Answers a request of Connect or gRPC-Web, by translating it to a gRPC call.
     fn translate(&self, mut request: Request<Body>) -> AnswerFuture {
         let inside = self.bridge();
-        let content_type = request.headers().get(header::CONTENT_TYPE);
-        let Some(known) = GRPC_WEB.into_iter().find(|known| content_type.is_some_and(|given| given == known)) else {
+        let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let media_type = content_type.and_then(head::media_type);
+        let name = media_type.as_ref().map(Mime::essence_str);
+        let Some(known) = GRPC_WEB.into_iter().find(|known| name == Some(*known)) else {
             return connect::answer(inside, self.state.methods.clone(), request).map(Ok).boxed();
         };
+        // The library knows no parameters.
+        request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(known));
         // The library chooses between text and binary by this header alone, which many clients leave at its default.
         if request.headers().get(header::ACCEPT).is_none_or(|accepted| accepted == "*/*") {
             request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));

@@ -233,6 +233,10 @@ impl RouteServer {
             if reason == "REJECTED" && matches!(code, Code::ResourceExhausted | Code::Aborted) {
                 *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
             }
+            // A sender would repeat a request that has got 429.
+            if Cause::from_wire(code, &reason) == Cause::MessageTooLarge {
+                *response.status_mut() = StatusCode::PAYLOAD_TOO_LARGE;
+            }
         }
         response
     }

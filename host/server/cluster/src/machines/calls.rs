@@ -357,9 +357,10 @@ pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Resul
     }
     let limit = host.live_settings().requests.payload_bytes_max;
     if payload_bytes as u64 > limit {
-        return Err(Refusal::bad_call(format!(
+        let message = format!(
             "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"
-        )));
+        );
+        return Err(Refusal::new(Cause::MessageTooLarge, message));
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use prost_reflect::{
 /// The descriptor sets that clients may ask for: the services, and the details of errors.
 const SETS: [&[u8]; 5] = [
     telegraft_proto::v1::FILE_DESCRIPTOR_SET,
-    tonic_health::pb::FILE_DESCRIPTOR_SET,
+    telegraft_proto::health::FILE_DESCRIPTOR_SET,
     tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
     tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     tonic_types::pb::FILE_DESCRIPTOR_SET,
@@ -31,7 +31,7 @@ pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a request to the health service, in bytes. It has only a name, and anyone may send it.
 pub const HEALTH_MESSAGE_BYTES_MAX: usize = 1 << 10;
 
-/// Whether a method, with or without a leading slash, belongs to the health service.
+/// Whether a method, with or without a leading slash, checks the health of one service, which anyone may do.
 pub fn is_health(method: &str) -> bool {
     matches!(method.strip_prefix('/').unwrap_or(method), "grpc.health.v1.Health/Check" | "grpc.health.v1.Health/Watch")
 }

@@ -24,7 +24,7 @@ use telegraft_server_transport::listen::Remote;
 use tonic::Status;
 
 use self::{reply::CountedReplyBody, request::CountedRequestBody};
-use crate::codec::metadata::POSITION_METADATA;
+use crate::{codec::metadata::POSITION_METADATA, request::check_timeout};
 
 /// The method that carries many calls.
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
@@ -109,13 +109,14 @@ pub fn account_of(extensions: &http::Extensions) -> Result<&Arc<Account>, Refusa
     extensions.get::<Remote>().map(Remote::account).ok_or_else(not_counted)
 }
 
-/// Runs a call within the bounds, or refuses it. `message_bytes_max` is the size to which a message may be inflated.
+/// Runs a call within the bounds and with a valid time limit, or refuses it. `message_bytes_max` is the size to which a
+/// message may be inflated.
 pub async fn admit<F: Future<Output = Response>>(
     message_bytes_max: u64,
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let held = match count_call(&request) {
+    let held = match count_call(&request).and_then(|held| check_timeout(request.headers()).map(|()| held)) {
         Ok(held) => held,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
