@@ -61,7 +61,8 @@ macro_rules! export {
     ($export:literal, $name:ident, ($($further:ty),*), $body:block) => {
         #[unsafe(export_name = $export)]
         extern "C" fn $name(
-            _: u64, _: u64, _: u64, _: u64, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32, $(_: $further),*
+            _: u64, _: u64, _: u64, _: u64, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32, _: u32,
+            $(_: $further),*
         ) -> &'static [u32; 4] {
             $body
             &OK
