@@ -134,6 +134,7 @@ impl internal::command::Body {
             | Self::InheritSettings(_)
             | Self::DigestReport(_)
             | Self::SetEngine(_)
+            | Self::RepairIndexes(_)
             | Self::FireAlarm(_)
             | Self::Delivery(_)
             | Self::EndCalls(_)

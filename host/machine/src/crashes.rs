@@ -9,7 +9,7 @@ use std::{
 
 use bytes::BytesMut;
 use prost::Message as _;
-use telegraft_ports::MachineFault;
+use telegraft_ports::{MachineFault, WaitReason};
 use telegraft_proto::internal::Command;
 use telegraft_raft::{Entry, EntryKind, Index};
 
@@ -39,9 +39,18 @@ pub struct CrashHalt {
     pub before: Option<Index>,
     /// The reason, and what to do.
     pub why: String,
+    /// Set if the machine may continue from another host's state.
+    pub waits_for: Option<WaitReason>,
 }
 
 impl CrashHalt {
+    /// The halt before an entry that fails although the machine's files are sound.
+    #[must_use]
+    pub fn failed(entry: Index) -> Self {
+        let reason = WaitReason::FailedEntry(entry);
+        Self { before: Some(entry), why: reason.to_string(), waits_for: Some(reason) }
+    }
+
     /// The halt of the machine `name` before an entry that needs more memory than this host has.
     #[must_use]
     pub fn oversized(entry: Index, name: &str) -> Self {
@@ -50,7 +59,7 @@ impl CrashHalt {
              machine resume {name}`. If no host has applied the entry, `telegraft machine resume {name} --skip {entry}` records \
              it as failed on all hosts, and continues after it; see docs/operating/repair/crashing-hosts.md"
         );
-        Self { before: Some(entry), why }
+        Self { before: Some(entry), why, waits_for: None }
     }
 }
 
@@ -72,13 +81,15 @@ pub struct Failpoint {
     /// Applies to the writes, reads and alarms whose payload contains this text.
     pub text: String,
     /// How the process ends: `panic`, `stack` (an overflow), `fault`, or otherwise by an abort. With `commit`, the
-    /// abort comes with the next commit.
+    /// abort comes with the next commit. With `inconsistency` the process continues, and the call fails as if SQLite had
+    /// found the database malformed.
     pub how: String,
 }
 
 impl Failpoint {
     /// Triggers the failpoint if `payload` contains its text. Returns `Ok` if it does not, or if the abort is to come
-    /// with the next commit, and an error for the kind `fault`. All other kinds end the process.
+    /// with the next commit, and an error for the kinds `fault` and `inconsistency`. All other kinds end the
+    /// process.
     #[allow(clippy::panic, reason = "a test has asked for it")]
     pub(crate) fn check_payload(&self, payload: &[u8]) -> Result<(), MachineFault> {
         if !payload.windows(self.text.len().max(1)).any(|part| part == self.text.as_bytes()) {
@@ -88,6 +99,7 @@ impl Failpoint {
             "panic" => panic!("a failpoint was reached"),
             "stack" => Err(MachineFault::new(format!("the stack has held {} frames", overflow_stack(0)))),
             "fault" => Err(MachineFault::new("a failpoint was reached")),
+            "inconsistency" => Err(MachineFault::new("a failpoint was reached").into_inconsistency()),
             "commit" => {
                 ABORTS_IN_COMMIT.store(true, Relaxed);
                 Ok(())

@@ -139,6 +139,7 @@ pub use self::{
     },
     read::{
         export::Export,
+        indexes::compare_indexes_in_folder,
         live::OutsideWindow,
         live_reads::{LIVE_BYTES_MAX, LiveDigest, LiveEnd, LiveLane, LiveReads, LiveUpdate, LiveWork},
         reader::{LimitsAndUsage, MachineReader, calls_in_folder, check_restored_folder},
@@ -203,9 +204,9 @@ pub use self::{
 };
 pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{
-    BackgroundWork, CHANGES_PREFIX, CHECKPOINT_BYTES, Mark, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES,
-    TracedStatement, Value, check_library as check_sqlite, enable_memory_budgets, follow_anchors, keep_less_memory,
-    quote, return_free_memory, stop_counting_memory,
+    BackgroundWork, CHANGES_PREFIX, CHECKPOINT_BYTES, DuplicatedIndex, IndexFindings, Mark, Output, Rows,
+    SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value, check_library as check_sqlite, enable_memory_budgets,
+    follow_anchors, keep_less_memory, quote, return_free_memory, stop_counting_memory,
     stored_files::{FileState, Linker, StoredFile},
 };
 pub use telegraft_states::{

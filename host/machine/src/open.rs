@@ -147,6 +147,7 @@ fn open_on_this_stack(
     }
     published.publish(&loaded.committed.meta, loaded.committed.active.as_ref());
     published.set_warnings(history::warnings(database.host())?);
+    published.set_duplicated_indexes(database.duplicated_indexes()?);
     published.set_modules(catalog::digests(database.host())?, ModuleNeeds::read(database.host())?);
     let connections = Arc::new(Connections::new(Arc::clone(keeper), options.idle_readers_max));
     let short_reads = Arc::default();
@@ -166,7 +167,7 @@ fn open_on_this_stack(
         core.make_durable()?;
     }
     if let Some(stop) = core.options().crash_halt.clone().filter(|stop| stop.before.is_none()) {
-        core.halt(stop.why.into());
+        core.halt(stop.into());
     }
     Ok((SqliteMachine::new(core, short_reads), reader))
 }

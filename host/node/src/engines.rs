@@ -57,7 +57,7 @@ impl ReplicaEngineState<'_> {
 
     /// Whether this replica needs another host's state.
     pub fn seeks_state(&self) -> bool {
-        matches!(self.waits_for, Some(WaitReason::State | WaitReason::Named(_) | WaitReason::Data))
+        self.waits_for.as_ref().is_some_and(|reason| *reason != WaitReason::Entry)
     }
 
     /// Whether this replica can continue from another host's state at `index`. The state must be newer than the

@@ -34,13 +34,16 @@ pub struct MachineFault {
     pub message: String,
     /// The consequence for a read.
     pub kind: FaultKind,
+    /// Set if SQLite has found the database malformed although each page that it read had its checksum. Then the disk
+    /// is not the likely cause, and other replicas may have the same fault.
+    pub is_inconsistency: bool,
     source: Option<Source>,
 }
 
 impl MachineFault {
     /// A fault without a source.
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), kind: FaultKind::Other, source: None }
+        Self { message: message.into(), kind: FaultKind::Other, is_inconsistency: false, source: None }
     }
 
     /// The fault of a call for which [`memory::grow`](crate::memory::grow) has no bytes.
@@ -54,6 +57,12 @@ impl MachineFault {
     #[must_use]
     pub fn with_kind(self, kind: FaultKind) -> Self {
         Self { kind, ..self }
+    }
+
+    /// Marks the fault as damage that [no checksum has shown](Self::is_inconsistency).
+    #[must_use]
+    pub fn into_inconsistency(self) -> Self {
+        Self { kind: FaultKind::Damaged, is_inconsistency: true, ..self }
     }
 
     /// Whether a bug has caused the fault, and not the disk, the system, or something else that an operator can change.

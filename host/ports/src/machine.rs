@@ -37,16 +37,26 @@ pub enum WaitReason {
     /// from another host's state.
     #[error(
         "this host has lost the machine's data, and copies it from another host: start the other hosts. If none has the data, \
-         restore a backup"
+         restore a backup. But if all hosts have lost it at one write before an upgrade, they still have its files: run \
+         `telegraft machine resume NAME --new-engine`"
     )]
     Data,
+    /// The entry at this index fails on this host, although the machine's files are sound. The machine continues from
+    /// the state of a host that has applied it, or after an operator's order.
+    #[error(
+        "entry {0} fails on this host, although the machine's files are sound. If another replica applies it, this one \
+         continues from there. If it fails on all replicas, that is a bug in Telegraft: please report it. `telegraft machine \
+         resume NAME --skip {0}` records that entry as failed on all hosts, and continues after it; see \
+         docs/operating/repair/failing-entry.md"
+    )]
+    FailedEntry(Index),
 }
 
 impl WaitReason {
     /// Whether the machine waits because its module runs on another engine than this host's.
     #[must_use]
     pub fn is_engine(&self) -> bool {
-        *self != Self::Data
+        matches!(self, Self::Entry | Self::State | Self::Named(_))
     }
 }
 

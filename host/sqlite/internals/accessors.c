@@ -259,3 +259,22 @@ struct TelegraftKey telegraft_new_key(const sqlite3 *connection, int cursor_numb
   }
   return (struct TelegraftKey){.index = NULL};
 }
+
+/* Duplicates */
+
+void telegraft_allow_duplicates(sqlite3 *connection, _Bool accepts_new) {
+  const Hash *indexes = &connection->aDb[0].pSchema->idxHash;
+
+  for (HashElem *element = sqliteHashFirst(indexes); element != NULL; element = sqliteHashNext(element)) {
+    Index *index = sqliteHashData(element);
+    _Bool is_table = !HasRowid(index->pTable) && IsPrimaryKeyIndex(index);
+
+    if (is_table) {
+      continue;
+    }
+    index->uniqNotNull = 0;
+    if (accepts_new) {
+      index->onError = OE_None;
+    }
+  }
+}

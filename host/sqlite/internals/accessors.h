@@ -143,3 +143,11 @@ struct TelegraftKey {
 const struct Vdbe *telegraft_changing_statement(const struct sqlite3 *connection);
 /* The key in this register, if this cursor is open on an index of the changed row's table. */
 struct TelegraftKey telegraft_new_key(const struct sqlite3 *connection, int cursor_number, int register_number);
+
+/* Duplicates, which src/indexes/duplicates.rs explains */
+
+/*
+ * Lets the UNIQUE indexes of the loaded schema hold duplicates, until SQLite reads the schema again.
+ * Their entries are then found by the row's ID too. With `accepts_new`, uniqueness is not checked either.
+ */
+void telegraft_allow_duplicates(struct sqlite3 *connection, _Bool accepts_new);

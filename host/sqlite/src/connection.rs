@@ -187,6 +187,8 @@ pub(crate) struct SchemaCache {
     pub(crate) has_settings: Option<bool>,
     /// Whether it has the tables of stored files.
     pub(crate) has_files: Option<bool>,
+    /// Whether it has the table of [duplicates](crate::indexes::duplicates).
+    pub(crate) has_duplicates: Option<bool>,
     /// What follows from the texts of statements.
     pub(crate) analyses: TextAnalyses,
     /// What statements use, by their texts.

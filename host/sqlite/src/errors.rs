@@ -53,8 +53,11 @@ pub(crate) fn limit_reached(limit: Limit, max: u64) -> SqlEnd {
 /// Converts an error of SQLite into a fault, with advice on what to do about it. `doing` says what failed.
 #[must_use]
 pub fn fault(doing: &str, error: SqlError) -> MachineFault {
+    let is_malformed = error.sqlite_error_code() == Some(ErrorCode::DatabaseCorrupt);
+    let is_inconsistency = is_malformed && !checksums::has_damage();
     let (kind, advice) = kind_and_advice(&error);
     let fault = MachineFault::new(doing).with_kind(kind);
+    let fault = if is_inconsistency { fault.into_inconsistency() } else { fault };
     match advice {
         Some(advice) => fault.caused_by(ErrorWithAdvice::new(RootCause(error), advice)),
         None => fault.caused_by(RootCause(error)),

@@ -47,6 +47,7 @@
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
 //! | `wal`, `checkpointer` | copying the write-ahead log into the database file; when, and on which thread |
 //! | `connection` | one connection: how it is opened, and lent to a guest |
+//! | `indexes` | comparing indexes with their tables, and rebuilding them; rows that share a UNIQUE key |
 //! | `statement`, `pinned` | running a guest's statement; one commit as an [`Image`] |
 //! | [`compact()`] | copying a database without its free space |
 //! | `settings`, `file_uses` | a guest's lookup of a setting; its use of stored files |
@@ -79,6 +80,7 @@ mod frames;
 mod functions;
 mod heap;
 mod image;
+mod indexes;
 mod internals;
 mod journal;
 mod lengths;
@@ -123,6 +125,11 @@ pub use errors::{REBUILD_ADVICE, SqlEnd, database_lost, fault, is_guest_error};
 pub use file_uses::FileUse;
 pub use heap::{keep_less_memory, return_free_memory, stop_counting_memory};
 pub use image::{CHUNK_BYTES, Image};
+pub use indexes::{
+    IndexFindings,
+    duplicates::{DUPLICATES_TABLE, DuplicatedIndex, has_duplicates, resume_unique_checks, suspend_unique_checks},
+    is_about_an_index,
+};
 pub use internals::check_library;
 pub use journal::{Journal, JournalScope, TableEvent, TableEventKind};
 pub use limits::SqlLimits;

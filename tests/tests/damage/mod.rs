@@ -2,6 +2,7 @@
 //! or from another host, and never answers from damaged data.
 
 mod chunks;
+mod indexes;
 mod kept;
 mod twice;
 

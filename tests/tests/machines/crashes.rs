@@ -1,4 +1,4 @@
-//! Entries and reads that crash their hosts: they cost one machine, which an operator can resume.
+//! Entries and reads that crash their hosts, and entries that fail on them: they cost one machine, which an operator can resume.
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::Signal;
@@ -142,6 +142,47 @@ async fn an_entry_that_another_replica_has_applied_is_only_tried_again() -> Resu
     refused(&cluster, &["--skip", &entry.to_string()], &format!("has applied entry {entry}")).await?;
     cluster.host(3)?.simulate("")?;
     resume(&cluster, &[]).await?;
+    until_serving(&cluster, "before boom later").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_entry_that_fails_on_all_replicas_is_named_and_can_be_skipped() -> Result<()> {
+    let mut cluster = start(3, &[1, 2, 3], "inconsistency").await?;
+    boom(&cluster, "kv.v1.Kv/Put").await?;
+    let entry = until("all replicas name the entry", PATIENCE, async || {
+        let entry = replica(&cluster, 1).await?.applied_index + 1;
+        for id in cluster.ids() {
+            let halted = replica(&cluster, id).await?.halted;
+            ensure!(halted.starts_with(&format!("entry {entry} fails")), "host {id}: {halted}");
+        }
+        Ok(entry)
+    })
+    .await?;
+    let status = at(cluster.client(1)?, &["status", "--machine", MACHINE]).await?;
+    ensure!(status.code == 1 && status.stdout.contains(&format!("--skip {entry}")), "{status:?}");
+    ensure!(!status.stdout.contains("disk") && !status.stdout.contains("damaged"), "{status:?}");
+
+    // A replica that an order may count on must not apply the entry after a restart, even if it could.
+    let crashes = cluster.host(3)?.data_dir().join("crashes");
+    until("the halt is recorded", PATIENCE, async || {
+        ensure!(std::fs::read_to_string(&crashes)?.contains(&format!("failed {entry}")));
+        Ok(())
+    })
+    .await?;
+    cluster.kill(3)?;
+    cluster.host(3)?.simulate("")?;
+    cluster.start_host(3).await?;
+    resume(&cluster, &["--skip", &entry.to_string()]).await?;
+    until_serving(&cluster, "before later").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_on_which_alone_an_entry_fails_continues_from_the_state_of_another() -> Result<()> {
+    let cluster = start(3, &[3], "inconsistency").await?;
+    until("the write is applied", PATIENCE, async || put(&cluster, MACHINE, "boom").await?.json()).await?;
+    cluster.host(3)?.until_logged("restored from another host's snapshot").await?;
     until_serving(&cluster, "before boom later").await?;
     cluster.passed()
 }

@@ -3,6 +3,7 @@
 
 mod builds;
 mod deployed;
+mod indexes;
 mod killed;
 mod locations;
 mod managed;

@@ -189,6 +189,8 @@ pub enum Operation {
     /// Changes a row of one replica before its machine's last write, and rebuilds it when it has halted and
     /// its host has forwarded calls
     Differ,
+    /// Sends a write that fails on one host or on all, and skips it if it must
+    FailEntry,
     /// Closes a public route beside a flooded one, and rotates secrets with and without an overlap; may copy the
     /// cluster
     CloseRoute,
@@ -392,7 +394,7 @@ impl Operation {
             O::RollBack | O::DamageChunk | O::LackSpace | O::OutdateModules | O::DamageLog | O::Crowd | O::Differ => {
                 None
             }
-            O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject | O::Certify => None,
+            O::UndoDeploy | O::RaceDeploys | O::LeaveDeploy | O::RestoreProject | O::Certify | O::FailEntry => None,
             O::Attach | O::RestoreFiles | O::CopyFiles | O::SignIn | O::SlowLinks | O::BreakController => None,
             O::SlowElection | O::BreakReplica | O::CrashLoop | O::DeployBesideBroken | O::RestartZone => None,
             O::MigrateTightly | O::RunOutOfSpace | O::DeferMachine | O::CancelDeploy | O::RollingRestart => None,
@@ -464,7 +466,7 @@ impl Operation {
             || self.needs_bucket()
             || self.has_ledger()
             || self.needs_managed()
-            || self == Self::ChangeSettings
+            || matches!(self, Self::ChangeSettings | Self::FailEntry)
     }
 
     /// Whether it waits for the cluster to move replicas by itself.
@@ -479,7 +481,7 @@ impl Operation {
             || self.rolls_back()
             || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas | Self::Differ)
             || matches!(self, Self::SlowElection | Self::DeployBesideBroken | Self::DeferMachine | Self::RollingRestart)
-            || self == Self::SlowLinks
+            || matches!(self, Self::SlowLinks | Self::FailEntry)
             || self.limits_space()
     }
 

@@ -17,6 +17,7 @@ pub const KINDS: &[&Kind] = &[
     &LOG_WAS_CONTRADICTED,
     &MACHINE_TIME_AHEAD,
     &MACHINE_INCIDENT,
+    &DUPLICATE_KEYS,
     &DATABASE_NEAR_LIMIT,
     &DATABASE_FULL,
 ];
@@ -129,6 +130,17 @@ pub const MACHINE_INCIDENT: Kind = Kind {
               the state for a rollback.",
     action: "Read the details with `telegraft status --machine NAME`.",
     runbook: "docs/operating/monitoring.md",
+    alert_after: Duration::ZERO,
+};
+
+/// The machine serves, but a lookup by such a key finds only one of its rows. Only the machine's leader reports it. It
+/// is no error, so that it stops no upgrade.
+pub const DUPLICATE_KEYS: Kind = Kind {
+    name: "duplicate_keys",
+    severity: Severity::Warning,
+    summary: "Several rows of a machine have the same key in a UNIQUE index.",
+    action: "Find the rows with `telegraft sql`, and delete or change all but one of each key.",
+    runbook: "docs/operating/repair/indexes.md",
     alert_after: Duration::ZERO,
 };
 

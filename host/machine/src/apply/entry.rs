@@ -79,6 +79,7 @@ fn body_hash(body: &Body) -> CallHash {
         }
         Body::Remove(remove) => call_hash(&[b"remove", &remove.encode_to_vec()]),
         Body::SetEngine(set) => call_hash(&[b"engine", &set.encode_to_vec()]),
+        Body::RepairIndexes(_) => call_hash(&[b"repair indexes"]),
         Body::FireAlarm(_) => call_hash(&[b"fire"]),
         Body::ChangeAlarms(change) => call_hash(&[b"alarms", &change.encode_to_vec()]),
         Body::SetEvents(set) => call_hash(&[b"events", &set.encode_to_vec()]),

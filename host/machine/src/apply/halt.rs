@@ -27,7 +27,7 @@ impl Core {
     ) -> Result<Option<Halt>, MachineFault> {
         let stop = self.options().crash_halt.as_ref();
         if let Some(stop) = stop.filter(|stop| stop.before.is_none_or(|index| index == now.meta.applied + 1)) {
-            return Ok(Some(stop.why.clone().into()));
+            return Ok(Some(stop.clone().into()));
         }
         if has_unknown_parts(command, data) {
             let why = "the next entry has a part that this version of Telegraft does not know: a newer one wrote it. \
@@ -86,6 +86,7 @@ impl Core {
             | Body::AmendCalls(_)
             | Body::Release(_)
             | Body::Seal(_)
+            | Body::RepairIndexes(_)
             | Body::SetEvents(_) => Ok(self.halt_for_active_engine(now)),
         }
     }

@@ -27,10 +27,15 @@ impl SqliteMachine {
         body: &Body,
     ) -> bool {
         // SQL with a mark is a batch of an import, and those are short.
-        let stops = matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::RunSql(RunSql { mark: None, .. }))
-            && slice.is_limited()
-            && self.long_entry < index
-            && self.is_large(run);
+        let reads_all_data = matches!(
+            body,
+            Body::Activate(_)
+                | Body::Rollback(_)
+                | Body::SetEngine(_)
+                | Body::RepairIndexes(_)
+                | Body::RunSql(RunSql { mark: None, .. })
+        );
+        let stops = reads_all_data && slice.is_limited() && self.long_entry < index && self.is_large(run);
         if stops {
             self.long_entry = index;
             run.entries.truncate(run.outcomes.len());

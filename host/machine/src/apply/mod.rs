@@ -21,6 +21,7 @@ mod deliveries;
 mod entry;
 mod files;
 mod halt;
+mod indexes;
 mod limits;
 mod long;
 pub(crate) mod machine;
@@ -74,6 +75,8 @@ enum AbortCause {
     ReusedInstance,
     /// The entry needs more memory than this host has.
     Oversized,
+    /// SQLite has called the database malformed, although all pages had their checksums.
+    Inconsistency(MachineFault),
 }
 
 impl Machine for SqliteMachine {
@@ -346,6 +349,10 @@ impl SqliteMachine {
         };
         let abort_cause = match self.apply_entry(&mut batch, entry, decoded, None) {
             Ok(EntryResult::Done(outcome)) => {
+                // A change of this record counts as one of the schema, so it is committed below, and never replayed.
+                if self.core.database_mut()?.review_duplicates()? {
+                    batch.mark_new_warning();
+                }
                 // Commit where reused instances were not trusted with an entry, before a halt, and where foreign keys
                 // must be turned on again.
                 let ends_transaction =
@@ -360,6 +367,7 @@ impl SqliteMachine {
             Ok(EntryResult::Aborted(rejection)) => AbortCause::Rejection(rejection),
             Ok(EntryResult::AbortedByReuse) => AbortCause::ReusedInstance,
             Err(fault) if fault.kind == FaultKind::Oversized => AbortCause::Oversized,
+            Err(fault) if fault.is_inconsistency => AbortCause::Inconsistency(fault),
             Err(fault) => return Err(fault),
         };
         self.recover_from_abort(run, batch, entry, decoded, abort_cause)
@@ -398,7 +406,12 @@ impl SqliteMachine {
             }
             AbortCause::Oversized => {
                 run.batch = Some(batch);
-                Ok(Some(TransactionEnd::Halt(CrashHalt::oversized(entry.index, "NAME").why.into())))
+                Ok(Some(TransactionEnd::Halt(CrashHalt::oversized(entry.index, "NAME").into())))
+            }
+            AbortCause::Inconsistency(fault) => {
+                let halt = self.recover_from_inconsistency(run, &mut batch, entry.index, &fault)?;
+                run.batch = Some(batch);
+                Ok(Some(halt.map_or(TransactionEnd::Commit, TransactionEnd::Halt)))
             }
         }
     }
@@ -424,8 +437,10 @@ impl SqliteMachine {
     fn halt(&mut self, halt: Halt) {
         let index = self.visible_index() + 1;
         match &halt.waits_for {
-            None => tracing::error!(index, why = halt.why, "the machine has halted"),
-            Some(_) => tracing::info!(index, why = halt.why, "the machine waits for a change of the engine"),
+            Some(reason) if reason.is_engine() => {
+                tracing::info!(index, why = halt.why, "the machine waits for a change of the engine");
+            }
+            _ => tracing::error!(index, why = halt.why, "the machine has halted"),
         }
         self.core.halt(halt);
     }

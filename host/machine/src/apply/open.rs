@@ -18,6 +18,8 @@ pub(super) struct EntryRun {
     pub entries: Vec<Entry>,
     /// The outcomes of those that are applied.
     pub outcomes: Vec<Outcome>,
+    /// The newest entry that runs again because [indexes were repaired](super::indexes) for it, or 0.
+    pub retried_entry: Index,
     extent: TransactionExtent,
 }
 

@@ -232,6 +232,7 @@ impl SqliteMachine {
             Body::Rollback(rollback) => self.core.roll_back(batch, index, rollback),
             Body::Remove(remove) => self.core.remove(batch, remove),
             Body::SetEngine(set) => self.core.set_engine(batch, index, set),
+            Body::RepairIndexes(_) => self.core.repair_indexes(batch).map(|()| Bytes::new()).map_err(CallAbort::Fault),
             Body::EndReuse(end) => self.core.end_reuse(batch, end),
             // A replica that stands in for another engine ignores checkpoints: the digests of that engine's replicas
             // say nothing about its own.
@@ -433,7 +434,7 @@ impl Core {
             _ => "a change of the machine",
         };
         let module = batch.active().map(|active| &active.record);
-        let detail = format!("{what} that crashed the hosts");
+        let detail = format!("{what} that no host could apply");
         history::add(self.conn()?, batch.meta(), HistoryEvent::EntrySkipped, module, detail)?;
         Ok(Cause::Skipped.into())
     }

@@ -28,6 +28,7 @@ use telegraft_wasm::{Compiler, Guest};
 
 use self::batch::{Batch, MemoryState};
 use crate::{
+    crashes::CrashHalt,
     measure::Costs,
     options::MachineOptions,
     state::{
@@ -116,6 +117,12 @@ impl From<String> for Halt {
     /// A halt that lasts until an operator removes its cause.
     fn from(why: String) -> Halt {
         Halt { why, waits_for: None, needed_bytes: 0 }
+    }
+}
+
+impl From<CrashHalt> for Halt {
+    fn from(halt: CrashHalt) -> Halt {
+        Halt { why: halt.why, waits_for: halt.waits_for, needed_bytes: 0 }
     }
 }
 
@@ -384,6 +391,7 @@ impl Core {
 
     fn publish_warnings(&self) -> Result<(), MachineFault> {
         self.published.set_warnings(history::warnings(self.conn()?)?);
+        self.published.set_duplicated_indexes(self.database()?.duplicated_indexes()?);
         Ok(())
     }
 }

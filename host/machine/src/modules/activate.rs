@@ -54,6 +54,7 @@ impl Core {
         let engine = if activate.engine.is_empty() { &self.options().engine } else { &activate.engine }.to_owned();
         let active = self.load_for_activation(index, &activate.digest, activate.reuse, engine, limits)?;
         let record = &active.record;
+        self.prepare_for_engine(batch, &record.engine)?;
         let conn = self.conn()?;
         let data_schema = catalog::schema_version(conn, &record.name)?;
         if activate.returns

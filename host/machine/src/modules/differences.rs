@@ -4,7 +4,7 @@
 //! Foreign keys must be off, and the table must have no triggers.
 
 use rusqlite::{Connection, Row, Statement, config::DbConfig, types::ValueRef};
-use telegraft_sqlite::{is_guest_error, is_without_rowid, quote};
+use telegraft_sqlite::{is_guest_error, is_without_rowid, quote, suspend_unique_checks};
 
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
 /// A temporary name for the first value that a row stores beyond the columns of the kept definition.
@@ -108,18 +108,20 @@ impl<'a> InPlaceTable<'a> {
         // and 1, so the two probes find every such row. The rows are inserted again below.
         for (default, probe) in self.probes.iter().enumerate() {
             define(probe)?;
+            suspend_unique_checks(conn)?;
             conn.execute_batch(&format!("DELETE FROM {table} WHERE {PROBE_COLUMN} IS NOT {default}"))?;
         }
         if !self.probes.is_empty() {
             define(self.sql)?;
         }
+        suspend_unique_checks(conn)?;
         let columns = written_columns(kept, self.name)?;
         let key = self.key_condition(kept, &columns)?;
         let list = columns.join(", ");
         let all = format!("SELECT {list} FROM {table} NOT INDEXED");
         // All deletions come first, so that no restored row meets its unique value in another one. A query's current
         // row may be deleted (<https://www.sqlite.org/isolation.html>).
-        let mut find = kept.prepare(&format!("SELECT {list} FROM {table} WHERE {key}"))?;
+        let mut find = kept.prepare(&format!("{all} WHERE {key}"))?;
         let mut delete = conn.prepare(&format!("DELETE FROM {table} WHERE {key}"))?;
         for_each_row(conn, &all, |row| {
             bind(&mut find, row)?;

@@ -3,12 +3,16 @@
 //! Which activations have a kept state is replicated, and each host's [keeper](crate::state::keeper) stores them. A
 //! rollback restores the guest's tables, views, indexes and triggers, and the schema versions of all module names,
 //! which describe these tables, and the alarms. It removes the events. The host's other tables stay unchanged.
+//!
+//! The kept state may come from an earlier engine. So none of its indexes is read, and its rows may share UNIQUE keys.
 
 use std::path::Path;
 
-use rusqlite::{Connection, OpenFlags, limits::Limit};
+use rusqlite::{Connection, ErrorCode, OpenFlags, limits::Limit};
 use telegraft_ports::{CallAbort, Cause};
-use telegraft_sqlite::{SQL_BYTES_MAX, copy_offsets, fault, is_guest_error, quote};
+use telegraft_sqlite::{
+    SQL_BYTES_MAX, copy_offsets, fault, is_guest_error, quote, resume_unique_checks, suspend_unique_checks,
+};
 
 use super::differences::{InPlaceTable, edit_schema, execute_with_row, for_each_row, written_columns};
 
@@ -17,7 +21,8 @@ pub(crate) const SQL_BYTES_HOST: i32 = 1_000_000_000;
 
 /// Replaces the guest's tables in `conn`, and the schema versions of all module names, by those of the file `from`, in
 /// the open transaction. Foreign keys must be off. With `compares`, tables and indexes stay in place where they can,
-/// and only their [differences](super::differences) are written.
+/// and only their [differences](super::differences) are written. After a success, the caller must
+/// [record the duplicates](telegraft_sqlite::Database::record_duplicates).
 ///
 /// If a table's rows cannot be written again (a generated column cannot be computed), the cause is the guest's schema,
 /// the same on every replica, so it is a rejection.
@@ -45,6 +50,7 @@ pub(crate) fn restore_guest_data(conn: &Connection, from: &Path, compares: bool)
             kept_objects.iter().filter(|object| object.kind == "table" && !stays(object))
         {
             conn.execute_batch(sql)?;
+            suspend_unique_checks(conn)?;
             copy_rows(&kept, conn, name)?;
         }
         copy_sequences(&kept, conn)?;
@@ -58,8 +64,8 @@ pub(crate) fn restore_guest_data(conn: &Connection, from: &Path, compares: bool)
         )?;
         // Create indexes, views and triggers after the rows: this is faster, and no trigger acts on restored rows.
         for kind in ["index", "view", "trigger"] {
-            for SchemaObject { sql, .. } in kept_objects.iter().filter(|object| object.kind == kind && !stays(object)) {
-                conn.execute_batch(sql)?;
+            for object in kept_objects.iter().filter(|object| object.kind == kind && !stays(object)) {
+                create_despite_duplicates(conn, object)?;
             }
         }
         if compares { edit_schema(conn, || put_in_order(conn, &kept_objects)) } else { Ok(()) }
@@ -69,12 +75,26 @@ pub(crate) fn restore_guest_data(conn: &Connection, from: &Path, compares: bool)
     let settings_reset = conn
         .pragma_update(None, "ignore_check_constraints", false)
         .and_then(|()| conn.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, SQL_BYTES_MAX));
-    match restored.and(settings_reset.map(drop)) {
+    let checks_resumed = if restored.is_err() { resume_unique_checks(conn) } else { Ok(()) };
+    match checks_resumed.and(restored).and(settings_reset.map(drop)) {
         Ok(()) => Ok(()),
         Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => {
             Err(Cause::KeptStateRefused { details: error.to_string() }.into())
         }
         Err(error) => Err(fault("cannot restore the kept state", error).into()),
+    }
+}
+
+/// Creates an index, a view or a trigger. A UNIQUE index over duplicates is built as an ordinary one, which has the same
+/// entries, and then gets its definition.
+fn create_despite_duplicates(conn: &Connection, SchemaObject { name, sql, .. }: &SchemaObject) -> rusqlite::Result<()> {
+    match (conn.execute_batch(sql), sql.strip_prefix("CREATE UNIQUE ")) {
+        (Err(error), Some(rest)) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
+            conn.execute_batch(&format!("CREATE {rest}"))?;
+            let update = "UPDATE sqlite_schema SET sql = ?1 WHERE type = 'index' AND name = ?2";
+            edit_schema(conn, || conn.execute(update, [sql, name]).map(drop))
+        }
+        (created, _) => created,
     }
 }
 
@@ -173,8 +193,9 @@ pub(crate) fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusq
     copy_all(
         from,
         to,
-        &format!("SELECT {names} FROM main.{table}"),
-        &format!("INSERT INTO main.{table}({names}) VALUES ({places})"),
+        &format!("SELECT {names} FROM main.{table} NOT INDEXED"),
+        // The table's own ON CONFLICT clause could drop a row.
+        &format!("INSERT OR ABORT INTO main.{table}({names}) VALUES ({places})"),
     )
 }
 

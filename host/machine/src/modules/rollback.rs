@@ -55,6 +55,7 @@ impl Core {
         let engine = if rollback.engine.is_empty() { &self.options().engine } else { &rollback.engine }.to_owned();
         let limits = batch.limits();
         let active = self.load_for_activation(index, &rollback.digest, below.reuse, engine, limits)?;
+        self.prepare_for_engine(batch, &active.record.engine)?;
         let writes_since_activation = batch.meta().commands.saturating_sub(top.commands);
         let schema = catalog::schema_version(self.conn()?, &active.record.name)?;
         let (data, commands_lost) = if rollback.way() == Way::KeptState {
@@ -154,6 +155,8 @@ impl Core {
         // This is called before the restore too, so that it has happened if the restore fails halfway.
         database.schema_replaced();
         kept_states::restore_guest_data(database.host(), opened.path(), compares)?;
+        database.record_duplicates()?;
+        batch.mark_new_warning();
         database.schema_replaced();
         let kept = Database::open_reader(opened.path())?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;

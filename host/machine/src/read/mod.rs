@@ -4,6 +4,7 @@ pub(crate) mod calls;
 pub(crate) mod export;
 mod files;
 mod imports;
+pub(crate) mod indexes;
 pub(crate) mod live;
 pub(crate) mod live_reads;
 mod live_table;

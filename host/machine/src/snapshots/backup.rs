@@ -39,7 +39,7 @@ use super::{
     staged::mark_restored_from,
 };
 use crate::{
-    modules::catalog,
+    modules::{catalog, engine::repair_indexes_of},
     options::engine_name,
     read::reader::MachineReader,
     state::{
@@ -612,7 +612,7 @@ pub fn mark_unreleased(folder: &Path, mark: u64) -> Result<(), MachineFault> {
 /// Checks the backup's database, and turns it into the first state of a new log that continues after `index`.
 fn bootstrap_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Index) -> Result<(), MachineFault> {
     let refuse = |why: &str| MachineFault::new(format!("the backup's database is refused: {why}"));
-    let database = open_checked(&folder.join(DATABASE_FILE), info.index)?;
+    let mut database = open_checked(&folder.join(DATABASE_FILE), info.index)?;
     let conn = database.host();
     if !schema::has_own_tables(conn).map_err(|e| refuse("it cannot be read").caused_by(e))? {
         return Err(refuse("it has other tables of the host than this version"));
@@ -641,6 +641,7 @@ fn bootstrap_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: 
         .and_then(|_| conn.execute("UPDATE _telegraft_meta SET applied = ?1 WHERE applied < ?1", [index as i64]))
         .and_then(|_| conn.execute_batch("DELETE FROM _telegraft_checkpoints; DELETE FROM _telegraft_reports"))
         .map_err(|e| fault("cannot prepare a restored state", e))?;
+    repair_indexes_of(&mut database)?;
     database.close()
 }
 

@@ -13,10 +13,17 @@ use std::{
 };
 
 use telegraft_ports::MachineFault;
-use telegraft_sqlite::files::{file_fault, remove_database, sync_dir, with_suffix};
+use telegraft_raft::Index;
+use telegraft_sqlite::{
+    Database,
+    files::{file_fault, remove_database, sync_dir, with_suffix},
+};
 use telegraft_states::Store;
 
-use crate::state::{kept_files, schema::DATABASE_FILE};
+use crate::state::{
+    kept_files,
+    schema::{self, DATABASE_FILE},
+};
 
 /// The name of that folder.
 pub(super) const DAMAGED_FOLDER: &str = "damaged";
@@ -90,6 +97,42 @@ pub(super) fn move_database(machine: &Path, store: &Store) -> Result<(), Machine
         sync_dir(machine)?;
     }
     remove_database(&database)
+}
+
+/// The folder of the database that has applied the most, if a log that begins at `first_index` can continue it.
+pub(super) fn newest_database(machine: &Path, first_index: Index) -> Option<PathBuf> {
+    let with_applied_index = |folder: PathBuf| {
+        let database = Database::open_reader(&folder.join(DATABASE_FILE)).ok()?;
+        Some((schema::read_meta(database.host()).ok()?.applied, folder))
+    };
+    let folders = occupied_folder_numbers(machine).into_iter().map(|number| folder_of(machine, number));
+    let (applied, folder) = folders.filter_map(with_applied_index).max()?;
+    (applied + 1 >= first_index).then_some(folder)
+}
+
+/// Moves the database in `folder` back, with its kept states. The machine must have no database.
+pub(super) fn move_database_back(machine: &Path, folder: &Path, store: &Store) -> Result<(), MachineFault> {
+    for (_, kept) in kept_files::complete_in(folder)? {
+        kept_files::move_to(store, &kept, machine)?;
+    }
+    let from = folder.join(DATABASE_FILE);
+    let to = machine.join(DATABASE_FILE);
+    // The WAL is linked first, so that a crash leaves it beside the database in either place.
+    let wal = with_suffix(&from, "-wal");
+    if has_bytes(&wal) {
+        fs::hard_link(&wal, with_suffix(&to, "-wal")).map_err(|e| file_fault("link", &wal, e))?;
+    }
+    sync_dir(machine)?;
+    fs::rename(&from, &to).map_err(|e| file_fault("move", &from, e))?;
+    sync_dir(machine)?;
+    remove_database(&from)?;
+    sync_dir(folder)
+}
+
+/// The snapshots that were set aside, each with its index.
+pub(super) fn snapshots(machine: &Path) -> Vec<(Index, PathBuf)> {
+    let with_index = |path: PathBuf| Some((path.file_name()?.to_str()?.parse().ok()?, path));
+    paths_in(&machine.join(DAMAGED_FOLDER)).into_iter().filter_map(with_index).collect()
 }
 
 /// Removes the databases that are neither the first nor among the newest. Only after a rebuild has succeeded.

@@ -243,6 +243,29 @@ impl SnapshotFolder {
         damaged_folder::move_database(&self.machine, &self.store)
     }
 
+    /// Undoes the rebuilds of a machine that no replica has any more, and whose log begins at `first_index`. Takes back
+    /// the newest database that was set aside, and the snapshots, in case that database is damaged. The machine must be
+    /// closed.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be moved or removed.
+    pub fn take_back_data(&self, first_index: Index) -> Result<(), MachineFault> {
+        self.set_database_aside()?;
+        let folder = self.folder();
+        for (index, from) in damaged_folder::snapshots(&self.machine) {
+            let to = self.folder_at(index);
+            remove_folder(&to)?;
+            let moved =
+                fs::create_dir_all(&folder).and_then(|()| self.store.while_moving_lists(|| fs::rename(&from, &to)));
+            moved.map_err(|e| file_fault("move", &from, e))?;
+            sync_dir(&folder)?;
+        }
+        let Some(newest) = damaged_folder::newest_database(&self.machine, first_index) else { return Ok(()) };
+        tracing::warn!(folder = %newest.display(), "no replica has the machine's data, so the old database is taken back");
+        damaged_folder::move_database_back(&self.machine, &newest, &self.store)
+    }
+
     /// Gives a machine whose database is missing or empty the state of a snapshot, so that a log that begins at
     /// `first_index` can bring it up to date. First mends the snapshots, and then uses the oldest usable one: if this
     /// replica differs from the others, the difference most likely began after that snapshot.

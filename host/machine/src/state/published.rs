@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use telegraft_ports::Digest;
 use telegraft_proto::v1::OutgoingCall;
 use telegraft_raft::Index;
-use telegraft_sqlite::{Mark, stored_files::Linker};
+use telegraft_sqlite::{DuplicatedIndex, Mark, stored_files::Linker};
 
 use super::{
     active::ActiveModule,
@@ -100,6 +100,7 @@ pub(crate) struct PublishedState {
     inherited: ArcSwapOption<InheritedVersion>,
     effects: Mutex<(Index, EffectDigest)>,
     warnings: ArcSwap<Vec<String>>,
+    duplicated_indexes: ArcSwap<Vec<DuplicatedIndex>>,
     modules: ArcSwap<Vec<Digest>>,
     module_needs: ArcSwap<ModuleNeeds>,
     listener: ArcSwapOption<EventListenerBox>,
@@ -298,5 +299,13 @@ impl PublishedState {
 
     pub(crate) fn set_warnings(&self, alarms: Vec<String>) {
         self.warnings.store(Arc::new(alarms));
+    }
+
+    pub(crate) fn duplicated_indexes(&self) -> Arc<Vec<DuplicatedIndex>> {
+        self.duplicated_indexes.load_full()
+    }
+
+    pub(crate) fn set_duplicated_indexes(&self, indexes: Vec<DuplicatedIndex>) {
+        self.duplicated_indexes.store(Arc::new(indexes));
     }
 }

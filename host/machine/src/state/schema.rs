@@ -9,6 +9,7 @@
 //! | `_telegraft_modules` | a complete module |
 //! | `_telegraft_layouts` | the newest schema version (`schema`) of a module's name |
 //! | `_telegraft_offsets` | the offset of a table of the guest; created by `telegraft-sqlite` when the first one is recorded |
+//! | `_telegraft_duplicates` | a value of a key that several rows of the guest have in a UNIQUE index; `telegraft-sqlite` has this table only while there are such rows |
 //! | `_telegraft_active` | the active module (one row, or none) |
 //! | `_telegraft_limits` | the limits (one row; none before the first activation) ([`super::limits`]) |
 //! | `_telegraft_activations` | the activations that can be rolled back, the newest on top ([`crate::modules::activations`]) |
@@ -53,9 +54,9 @@ use rusqlite::{Connection, OpenFlags, Row, config::DbConfig, params};
 use telegraft_ports::{Digest, ErrorWithAdvice, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Continuity, Database, REBUILD_ADVICE, checksums, fault,
+    Continuity, DUPLICATES_TABLE, Database, REBUILD_ADVICE, checksums, fault,
     files::{file_fault, remove_database, with_suffix},
-    has_settings, is_guest_error, stored_files,
+    has_duplicates, has_settings, is_about_an_index, is_guest_error, stored_files,
 };
 use telegraft_wasm::Context;
 
@@ -573,7 +574,9 @@ fn check_with_depth(database: &Database, reads_all: bool) -> rusqlite::Result<Re
             // Damage that was not found yet is found when it is read.
             verdict => verdict?.unwrap_or_else(|| "ok".to_owned()),
         };
-        if verdict != "ok" {
+        // All replicas and snapshots may have the same index, so refusing the file could lose the machine. The index is
+        // repaired instead.
+        if verdict != "ok" && !is_about_an_index(&verdict) {
             return Ok(Err(DatabaseDefect::Damaged(verdict)));
         }
     }
@@ -622,6 +625,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_continuity_table(conn)? {
         new.execute_batch(CONTINUITY_TABLE)?;
+    }
+    if has_duplicates(conn)? {
+        new.execute_batch(DUPLICATES_TABLE)?;
     }
     if stored_files::has_tables(conn)? {
         new.execute_batch(stored_files::TABLES)?;

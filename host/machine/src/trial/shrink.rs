@@ -96,6 +96,13 @@ impl Trial<'_> {
     /// If the state cannot be copied.
     pub fn shrink(&self, reserve_bytes: u64) -> Result<ShrunkCopy, TrialError> {
         let _span = tracing::info_span!("trial").entered();
+        // The layout of an index decides which of two equal keys a search meets, and a copy has another layout.
+        if !self.live.duplicated_indexes().is_empty() {
+            return Err(MachineFault::new(
+                "the machine has duplicates in a UNIQUE index: remove them first; see docs/operating/repair/indexes.md",
+            )
+            .into());
+        }
         // The database cannot be replaced while it has a kept state that is unwritten.
         self.live.connections().keeper().wait_until_written()?;
         let folder = TrialFolder::new(self.folder)?;

@@ -17,6 +17,7 @@ mod failures;
 mod files;
 mod golden;
 mod guests;
+mod indexes;
 mod large;
 mod late_retries;
 mod live;

@@ -131,6 +131,7 @@ fn decode_forwarded_command(host: &HostState, from: NodeId, request: ForwardRequ
             | Body::Release(_)
             | Body::Seal(_)
             | Body::ResumeService(_)
+            | Body::RepairIndexes(_)
             | Body::SetEvents(_),
         ) => true,
         // Only a leader proposes these.

@@ -62,6 +62,11 @@ thread_local! {
     static DAMAGED: Cell<Option<Damage>> = const { Cell::new(None) };
 }
 
+/// Whether [`take_damage`] would return a page.
+pub(crate) fn has_damage() -> bool {
+    DAMAGED.get().is_some()
+}
+
 /// The page whose checksum has caused this thread's last error, if that was the cause.
 pub(crate) fn take_damage() -> Option<Damage> {
     DAMAGED.take()

@@ -43,7 +43,10 @@ use rusqlite::{
 use telegraft_ports::{FaultKind, MachineFault, overdue};
 
 use self::layer::{Damage, PAGE_BYTES, SYSTEM, SystemVfs, layer_data};
-pub(crate) use self::{gather::GatherGuard, layer::take_damage};
+pub(crate) use self::{
+    gather::GatherGuard,
+    layer::{has_damage, take_damage},
+};
 use crate::{
     image::CHUNK_BYTES,
     watched::{WatchedFile, chunks_of},

@@ -17,6 +17,7 @@ use crate::{
         offsets::{self, Offsets},
     },
     errors::{SqlEnd, end_call, fault, limit_reached},
+    indexes::duplicates,
     policy::{Mode, Policy, TOO_COMPLEX},
     program_analysis::ProgramAnalysis,
     rules::{MemoryRule, SqlRules},
@@ -61,6 +62,12 @@ impl<'d> StatementContext<'d> {
             transaction: &mut database.transaction,
             call,
         })
+    }
+
+    /// See [`duplicates::allow_recorded_duplicates`].
+    pub(super) fn allow_recorded_duplicates(&mut self) -> Result<(), SqlEnd> {
+        let allow = || duplicates::allow_recorded_duplicates(self.conn, &mut self.schema.has_duplicates);
+        self.policy.as_host(allow).map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))
     }
 
     /// See [`Database::is_in_short_read`].

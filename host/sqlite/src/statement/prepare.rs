@@ -61,6 +61,7 @@ pub(super) struct PreparedStatement<'d> {
 impl<'d> PreparedStatement<'d> {
     /// Charges and compiles the statement.
     pub(super) fn new(context: &mut StatementContext<'d>, sql: &str) -> Result<PreparedStatement<'d>, SqlEnd> {
+        context.allow_recorded_duplicates()?;
         context.policy.begin_prepare();
         let remembered = context.remembered_analysis(sql);
         let is_known_as_plain = remembered.as_ref().is_some_and(|analysis| analysis.is_plain);

@@ -54,7 +54,7 @@ const FILLING_FREE_BYTES: u64 = 700 << 20;
 /// Number of entries for which machines remember a session.
 pub const SESSION_ENTRIES: u64 = 48;
 /// What no host may log, and what it may log only after the world has damaged a file.
-const NEVER_LOGGED: [&str; 3] = ["panicked at", "nothing is simulated", "has changed unseen"];
+const NEVER_LOGGED: [&str; 4] = ["panicked at", "nothing is simulated", "has changed unseen", "from their tables"];
 const DAMAGE_LOGGED: [&str; 3] = [" is damaged", " were damaged", " arrived damaged"];
 
 #[derive(Default)]
@@ -68,6 +68,8 @@ struct Host {
     conditions: String,
     /// A further line of them, which breaks one of its controllers.
     controller_fault: String,
+    /// Further lines of them, which make some of its calls fail.
+    failpoint: String,
     /// Whether it is a cluster of its own, which joins nobody and writes no backups.
     is_apart: bool,
     is_filling: bool,
@@ -362,7 +364,7 @@ impl Hosts {
         let free =
             if is_full { Some(0) } else { self.with(host, |host| host.is_filling).then_some(FILLING_FREE_BYTES) };
         let free = free.map(|bytes| format!("\nfree_bytes = {bytes}")).unwrap_or_default();
-        let others = self.with(host, |host| format!("{}{}", host.conditions, host.controller_fault));
+        let others = self.with(host, |host| format!("{}{}{}", host.conditions, host.controller_fault, host.failpoint));
         Ok(fs::write(conditions_file(host), others + &free)?)
     }
 
@@ -372,6 +374,17 @@ impl Hosts {
         let line = fault.map(|(name, fault)| format!("\ncontrollers.{name} = '{fault}'")).unwrap_or_default();
         self.with(host, |host| host.controller_fault = line);
         self.set_full(host, false)
+    }
+
+    /// Makes the writes with this text fail in the replicas that these hosts start from now on, or ends that. Not for
+    /// hosts whose disk is full.
+    pub fn fail_calls(&self, hosts: &[u8], text: Option<&str>) -> Result<()> {
+        self.stage.note(format_args!("on the hosts {hosts:?}, writes with the text {text:?} fail"));
+        let lines = text.map(|text| format!("\ncrash_on = '{text}'\ncrash_by = 'inconsistency'")).unwrap_or_default();
+        hosts.iter().try_for_each(|host| {
+            self.with(*host, |host| host.failpoint.clone_from(&lines));
+            self.set_full(*host, false)
+        })
     }
 
     pub fn has_conditions(&self) -> bool {

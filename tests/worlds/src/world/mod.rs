@@ -29,6 +29,7 @@
 //! | `lobby.rs` | logins, and their ends |
 //! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
 //! | `crowd.rs`, `differing.rs` | dozens of mostly idle machines; a replica that differs |
+//! | `failing_entry.rs` | a write that fails on one host or on all |
 //! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
 //! | `outside.rs` | what these reach outside of the cluster |
 //! | `cast.rs` | the hosts and the machine of an episode |
@@ -75,6 +76,7 @@ mod disasters;
 mod elections;
 mod episode;
 mod evictions;
+mod failing_entry;
 mod faults;
 mod gate;
 mod growth;
@@ -375,6 +377,7 @@ impl World {
             Operation::MountLate => late_mount::play(episode, operator, operations, &self.idlers).await?,
             Operation::Crowd => crowd::play(episode, operator).await?,
             Operation::Queue => queues::play(episode, operator).await?,
+            Operation::FailEntry => failing_entry::play(episode, operator).await?,
             Operation::Differ => differing::play(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator, outside).await?,
             Operation::Certify => {

@@ -9,7 +9,6 @@ use telegraft_conditions::{
     kinds::placement::{MARGIN_REDUCED, NO_MAJORITY, NO_MARGIN},
 };
 use telegraft_directory::State;
-use telegraft_ports::WaitReason;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, NodeId};
 use telegraft_server_member::{host::state::HostState, peers::liveness::Verdict};
@@ -114,7 +113,7 @@ fn is_own_replica_weak(group: &GroupState) -> bool {
             group.positions.lacks_due_entries(group.newest_applied_index())
         }
         // A replica that waits for an upgrade of the others applies nothing, but its log counts for the majority.
-        ReplicaStatus::Waits(reason, _) => reason == WaitReason::Data,
+        ReplicaStatus::Waits(reason, _) => !reason.is_engine(),
         ReplicaStatus::Halted(_) | ReplicaStatus::Unusable(_) | ReplicaStatus::Forked(_) => true,
     }
 }

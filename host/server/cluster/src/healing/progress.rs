@@ -257,7 +257,7 @@ impl ProgressCheck<'_> {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => self.assess_apply_progress(replica, group),
             _ if group.status.has_forked() => Some(Observation::Fails(Cause::Quarantined)),
             ReplicaStatus::Waits(WaitReason::Data, _) => Some(Observation::Recovers),
-            ReplicaStatus::Waits(..) => None,
+            ReplicaStatus::Waits(reason, _) if reason.is_engine() => None,
             ReplicaStatus::Unusable(_) => Some(Observation::Fails(Cause::DamagedData)),
             _ if group.status.lacks_space() => Some(Observation::Fails(Cause::LacksSpace)),
             _ => Some(Observation::Fails(Cause::Halted)),

@@ -8,7 +8,8 @@
 //!
 //! docs/operating/upgrade.md has the cases of failure.
 //!
-//! A machine that has lost its data on this host continues in the same way, from any state that its log can follow.
+//! A machine that has lost its data on this host continues in the same way, from any state that its log can follow. One
+//! whose next entry fails on this host continues from a state after that entry.
 
 use std::{sync::Arc, time::Duration};
 
@@ -104,6 +105,7 @@ impl Controller for StateFetches {
         let Some(machine) = self.running.by_group(key.0).filter(|machine| seeks_state(machine)) else {
             return Ok(Next::AtNextScan);
         };
+        self.resumer.record_failed_entry(&machine.group);
         let fetched = seek_state(&machine, &self.fetcher, progress).await;
         Box::pin(leave_first_engine(&self.resumer, &machine)).await;
         fetched.map(|()| Next::AtNextScan)
@@ -189,7 +191,10 @@ async fn seek_state(machine: &Machine, fetcher: &SnapshotFetcher, progress: &Pro
     let mut fetched = Ok(());
     for id in machine.host.peer_ids() {
         let engine = engine_name().to_owned();
-        let first_index = group.positions.first.get();
+        let first_index = match group.status.waits_for() {
+            Some(WaitReason::FailedEntry(entry)) => entry + 1,
+            _ => group.positions.first.get(),
+        };
         let request = StateForRequest { group: group.id, engine, first_index };
         let Ok(info) = Call::to(&machine.host, id).state_for(request).await else { continue };
         if !with_standing(machine, |replica| replica.can_use(info.index)) {

@@ -8,6 +8,7 @@ use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
     CHECKPOINT_BYTES, Failpoint, HostEnvironment, MachineOptions, ReadClock, SESSION_ENTRIES, engine_name,
 };
+use telegraft_ports::WaitReason;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 use telegraft_server_base::{disk::space::Space, process::simulated::SimulatedConditions};
@@ -81,6 +82,16 @@ pub(super) fn needs_restart_to_resume(shared: &ReplicaServices, replica: &Replic
     let own = &replica.group.resumption;
     let may_halt = group.status.halted().is_some() || shared.crashes.halting_crash(group.id, own.count).is_some();
     own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
+}
+
+/// Whether a replica that is restarted for the newest order takes back the data that its rebuilds have set aside. That
+/// is so if it has no other, and the order has found no voter that has applied anything. Releases up to 0.6.0 set the
+/// data of all replicas aside when an entry failed on each.
+pub(super) fn takes_back_data(replica: &Replica, record: &MachineRecord) -> bool {
+    let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
+    replica.group.status.waits_for() == Some(WaitReason::Data)
+        && stand_in != replica.group.resumption.stand_in.as_ref()
+        && stand_in.is_some_and(|by| by.after == 0 && by.engine == engine_name())
 }
 
 /// The failpoint that tests simulate for a machine that starts now.

@@ -38,6 +38,11 @@ pub(super) fn replace_data(storage: &ReplicaStorage, record: &MachineRecord, tru
     Ok(())
 }
 
+/// Undoes [`replace_data`] for a machine that does not run, as far as its old files are still there.
+pub(super) fn take_back_data(storage: &ReplicaStorage, group: u64) -> anyhow::Result<()> {
+    Ok(SnapshotFolder::new(&storage.machine_folder(group)).take_back_data(storage.first_index(group)?)?)
+}
+
 /// Rebuilds the data of a machine on this host because an operator has asked for it. Returns the index of the newest
 /// entry that it has then.
 ///
@@ -128,6 +133,7 @@ fn check_rebuild(storage: &ReplicaStorage, record: &MachineRecord) -> Result<Ind
         ReplicaStatus::Waits(WaitReason::Data, _) if !machine.group.status.has_forked() && has_snapshot()? => {
             Ok(Index::MAX)
         }
+        ReplicaStatus::Waits(WaitReason::FailedEntry(_), _) => Ok(Index::MAX),
         ReplicaStatus::Waits(wait, _) => refuse(format!("new data would not help: {wait}")),
         ReplicaStatus::Forked(_) => {
             let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt. While the host \

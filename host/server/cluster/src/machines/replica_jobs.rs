@@ -14,7 +14,7 @@ use telegraft_server_replica::{ReplicaServices, integrity::forks};
 use tokio::task::spawn_blocking;
 
 use super::{
-    group_members::ask_peers_for_members, observer::ReplicaObserver, rebuild, running::RunningMachines,
+    group_members::ask_peers_for_members, observer::ReplicaObserver, orders, rebuild, running::RunningMachines,
     snapshot_locks::SnapshotLocks, starter::ReplicaStarter, storage::ReplicaStorage,
 };
 use crate::modules::trials::TrialWorkspace;
@@ -137,8 +137,13 @@ impl ReplicaJobs {
     async fn restart(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
         let _snapshot_lock = self.snapshot_locks.lock(record.group).await;
         tracing::info!(group = record.group, "the machine starts again, because it was resumed");
-        let stop = |jobs: &Self, record: &MachineRecord| {
+        let replica = self.running.replica(record.group);
+        let takes_back_data = replica.is_some_and(|replica| orders::takes_back_data(&replica, &record));
+        let stop = move |jobs: &Self, record: &MachineRecord| {
             jobs.stop(record.group);
+            if takes_back_data {
+                rebuild::take_back_data(&jobs.storage, record.group)?;
+            }
             Ok(())
         };
         self.prepare_and_start(record, stop).await

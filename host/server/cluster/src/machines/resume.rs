@@ -1,6 +1,6 @@
-//! Resumes a machine that cannot continue by itself: its hosts have crashed at one of its entries or reads, or no host
-//! has the engine that its log needs. Checks an operator's order against the standing of all replicas, and records it
-//! in the directory.
+//! Resumes a machine that cannot continue by itself: its hosts have crashed at one of its entries or reads, an entry
+//! fails on all of them, or no host has the engine that its log needs. Checks an operator's order against the standing
+//! of all replicas, and records it in the directory.
 //!
 //! A replica that was halted like this stays halted until the directory has a new order, also across restarts, and the
 //! directory takes an order only if it has got no other since the check. So no replica can apply an entry between the
@@ -25,8 +25,11 @@ use telegraft_retry::Backoff;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_member::calling::client::{Call, SHORT_TIMEOUT};
 use telegraft_server_replica::{
-    group::status::ReplicaStatus,
-    process::crashes::{Crashes, Work},
+    group::{state::GroupState, status::ReplicaStatus},
+    process::{
+        blame,
+        crashes::{Crashes, Work},
+    },
 };
 
 use super::{directory_handle::DirectoryHandle, running::RunningMachines};
@@ -59,6 +62,14 @@ pub struct Resumer {
 impl Resumer {
     pub(super) fn new(directory: DirectoryHandle, running: Arc<RunningMachines>, crashes: Arc<Crashes>) -> Self {
         Self { directory, running, crashes }
+    }
+
+    /// If this host's replica has halted at an entry that fails, keeps it there also across restarts. Only then does its
+    /// standing allow an order that skips the entry.
+    pub(super) fn record_failed_entry(&self, group: &GroupState) {
+        if let Some(WaitReason::FailedEntry(entry)) = group.status.waits_for() {
+            blame::record_failed_entry(&self.crashes, group.id, group.resumption.count, entry);
+        }
     }
 
     /// The *standing* of this host's replica of a group: whether and why it has halted, and how far it has applied.
@@ -206,12 +217,15 @@ fn plan_order(record: &MachineRecord, mode: ResumeMode, standings: &Standings) -
                 return Err(format!("host {id} has another engine than this host: upgrade all hosts first"));
             }
             // The voter that has applied the most becomes the stand-in, and applies up to the end of the longest log.
-            let waiting =
-                all.iter().filter(|(id, standing)| standing.halt() == Halt::Engine && record.voters.contains(id));
-            let (host, first) =
-                waiting.max_by_key(|(_, standing)| standing.applied_index).ok_or("no voter has the machine's data")?;
+            // If none has data, all take back what their rebuilds have set aside ([`super::orders::takes_back_data`]).
+            let has_data = |standing: &ReplicaStanding| standing.halt() == Halt::Engine;
+            let voters = all.iter().filter(|(id, _)| record.voters.contains(id));
+            let (host, first) = voters
+                .max_by_key(|(_, standing)| (has_data(standing), standing.applied_index))
+                .ok_or("no voter has the machine's log")?;
+            let after = if has_data(first) { first.applied_index } else { 0 };
             let through = all.iter().map(|(_, standing)| standing.last_index).max().unwrap_or(0);
-            let stand_in = StandIn { host: *host, engine: first.engine.clone(), after: first.applied_index, through };
+            let stand_in = StandIn { host: *host, engine: first.engine.clone(), after, through };
             Ok(ResumeMachine { stand_in: Some(stand_in), ..order })
         }
     }
@@ -287,5 +301,9 @@ mod tests {
         for third in [old, replica(Halt::None, 9), replica(Halt::Other, 9), None] {
             assert!(by(third).unwrap_err().contains("host 3"));
         }
+        let without_data = [4, 9, 6].map(|compacted| replica(Halt::Data, compacted));
+        let StandIn { host, after, through, .. } =
+            ordered(ResumeMode::NewEngine, without_data).unwrap().stand_in.unwrap();
+        assert_eq!((host, after, through), (2, 0, 19));
     }
 }

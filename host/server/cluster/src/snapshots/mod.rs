@@ -6,12 +6,14 @@
 //! | `take` | how a snapshot is taken, and the log compacted behind it |
 //! | `cleanup` | the controllers that free the space of old entries, old states and abandoned transfers |
 //! | `scrubber`, `scrub` | the controller that checks stored states; how one machine is checked |
+//! | `index_check` | how that controller compares the indexes of a machine with their tables |
 //! | `send` | how the files of snapshots leave |
 //! | `folder` | the threads on which a machine's snapshots are worked on |
 
 mod cleanup;
 mod due;
 mod folder;
+mod index_check;
 mod schedule;
 pub mod scrub;
 mod scrubber;

@@ -9,7 +9,7 @@ use telegraft_server_base::process::simulated::SimulatedConditions;
 use telegraft_server_controllers::{Cancellation, Controller, MachineKey, Next, Progress, Scope, Spec};
 use telegraft_server_member::host::state::HostState;
 
-use super::scrub::scrub_machine;
+use super::{index_check::check_indexes, scrub::scrub_machine};
 use crate::machines::RunningMachines;
 
 /// Pause between two checks of a machine.
@@ -62,6 +62,8 @@ impl Controller for Scrubber {
     async fn reconcile(&self, key: &MachineKey, progress: &Progress) -> anyhow::Result<Next> {
         let Some(machine) = self.running.by_group(key.0) else { return Ok(Next::AtNextScan) };
         scrub_machine(machine, RATE, progress).await.context("the stored states cannot be checked")?;
+        let Some(machine) = self.running.by_group(key.0) else { return Ok(Next::AtNextScan) };
+        check_indexes(machine, progress).await.context("the indexes cannot be checked")?;
         Ok(Next::After(self.pause))
     }
 }

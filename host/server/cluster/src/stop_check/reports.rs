@@ -41,7 +41,7 @@ pub async fn own_report(machines: &Arc<Machines>) -> Option<ReplicasReply> {
 fn describe(host: &HostState, group: &GroupState) -> ReplicaReport {
     let activity = match group.status.current() {
         ReplicaStatus::Runs => Activity::Runs,
-        ReplicaStatus::Waits(WaitReason::Data, _) => Activity::Halted,
+        ReplicaStatus::Waits(WaitReason::Data | WaitReason::FailedEntry(_), _) => Activity::Halted,
         ReplicaStatus::Waits(..) if group.pending_engine_change(host).is_some() => Activity::ChangesEngine,
         ReplicaStatus::Waits(..) => Activity::WaitsForUpgrade,
         ReplicaStatus::Unsettled(_)

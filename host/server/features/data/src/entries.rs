@@ -131,6 +131,7 @@ fn describe(body: &Body) -> (&'static str, String) {
         Body::InheritSettings(_) => ("settings", "of prefixes".to_owned()),
         Body::SetEngine(set) => ("engine", set.engine.clone()),
         Body::EndReuse(end) => ("end-of-reuse", format!("because of entry {}", end.index)),
+        Body::RepairIndexes(_) => ("index-repair", String::new()),
         Body::Checkpoint(_) => ("checkpoint", String::new()),
         Body::ResumeService(resume) => ("resumption", format!("after entry {}", resume.interrupted_at)),
         Body::DigestReport(report) => {

@@ -3,13 +3,13 @@
 use telegraft_conditions::{
     Condition, Kind, Subject,
     kinds::replicas::{
-        DATABASE_FULL, DATABASE_NEAR_LIMIT, ENGINE_CHANGING, LOG_WAS_CONTRADICTED, LOGS_CONTRADICT, MACHINE_HALTED,
-        MACHINE_INCIDENT, MACHINE_NOT_STARTED, MACHINE_TIME_AHEAD, MODULE_MISSING, NO_LEADER, REPLICA_AWAITS_UPGRADE,
-        REPLICAS_DIFFER,
+        DATABASE_FULL, DATABASE_NEAR_LIMIT, DUPLICATE_KEYS, ENGINE_CHANGING, LOG_WAS_CONTRADICTED, LOGS_CONTRADICT,
+        MACHINE_HALTED, MACHINE_INCIDENT, MACHINE_NOT_STARTED, MACHINE_TIME_AHEAD, MODULE_MISSING, NO_LEADER,
+        REPLICA_AWAITS_UPGRADE, REPLICAS_DIFFER,
     },
 };
 use telegraft_config::settings::format_size;
-use telegraft_machine::MachineReader;
+use telegraft_machine::{DuplicatedIndex, MachineReader};
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::{
@@ -21,6 +21,9 @@ use telegraft_server_replica::{
 const NEAR_LIMIT_PERCENT: u64 = 90;
 /// Percentage of `database_bytes` above which a machine counts as full. Writes fail before the last byte is used.
 const FULL_PERCENT: u64 = 99;
+
+/// Maximum number of indexes with duplicates that a condition names.
+const NAMED_INDEXES_MAX: usize = 10;
 
 /// A condition without its subject. Looking up the machine's name is left for the few machines that have a condition.
 type Finding = (&'static Kind, String);
@@ -37,6 +40,7 @@ pub fn conditions(machine: &Machine) -> Vec<Condition> {
     if group.leads() {
         let (bytes, bytes_max) = machine.database_usage();
         found.extend(database_near_limit(bytes, bytes_max));
+        found.extend(duplicate_keys(&machine.reader.duplicated_indexes()));
     }
     let condition = |(kind, message): Finding| Condition::new(kind, subject(host, group.id), message);
     found.into_iter().map(condition).collect()
@@ -82,6 +86,24 @@ fn lacks_leader(host: &HostState, group: &GroupState) -> bool {
     group.status.halted().is_none()
         && group.checks(host).iter().any(|(check, failure)| *check == "leader" && failure.is_some())
         && group.wanted_voters(host).is_some_and(|voters| voters.contains(&host.id()))
+}
+
+/// The message has no values of keys, because a reader of the status may have no permission to read the data.
+fn duplicate_keys(indexes: &[DuplicatedIndex]) -> Option<Finding> {
+    if indexes.is_empty() {
+        return None;
+    }
+    let describe = |DuplicatedIndex { table, index, key }: &DuplicatedIndex| format!("{index} on {table} ({key})");
+    let mut names: Vec<String> = indexes.iter().take(NAMED_INDEXES_MAX).map(describe).collect();
+    if indexes.len() > NAMED_INDEXES_MAX {
+        names.push(format!("{} more", indexes.len() - NAMED_INDEXES_MAX));
+    }
+    let message = format!(
+        "rows have duplicate keys in a UNIQUE index: {}. All rows were kept: delete or change all but one of each key; see {}",
+        names.join(", "),
+        DUPLICATE_KEYS.runbook
+    );
+    Some((&DUPLICATE_KEYS, message))
 }
 
 /// `bytes_max` is 0 while no module is active.

@@ -17,8 +17,9 @@ use std::{
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, raise, sigaction};
 use telegraft_machine::{entry_being_applied, set_entry_being_applied};
 use telegraft_ports::MachineFault;
+use telegraft_raft::Index;
 
-use super::crashes::{Crash, Work};
+use super::crashes::{Crash, Crashes, Work};
 
 /// The signals by which a bug ends a process.
 const FATAL: [Signal; 5] = [Signal::SIGABRT, Signal::SIGSEGV, Signal::SIGBUS, Signal::SIGILL, Signal::SIGFPE];
@@ -72,8 +73,7 @@ extern "C" fn on_signal(number: libc::c_int, info: *mut libc::siginfo_t, _: *mut
 
 /// What would be recorded if this thread ended the process now.
 pub(super) fn suspect() -> Option<Crash> {
-    let time_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    SUSPECT.get().map(|suspect| Crash { time_s, entry: entry_being_applied(), ..suspect })
+    SUSPECT.get().map(|suspect| Crash { time_s: now_s(), entry: entry_being_applied(), ..suspect })
 }
 
 /// Appends this thread's work to the file, once.
@@ -81,6 +81,20 @@ fn record() {
     let crash = suspect();
     SUSPECT.set(None);
     crash.into_iter().for_each(append);
+}
+
+/// Records that an entry fails in the machine of a group, which was `resumed` so many times before it started. The
+/// machine then halts before that entry also after a restart, until it is resumed.
+pub fn record_failed_entry(crashes: &Crashes, group: u64, resumed: u64, entry: Index) {
+    if crashes.halting_crash(group, resumed).is_none_or(|known| known.entry != entry) {
+        let crash = Crash { time_s: now_s(), group, resumed, work: Work::Failed, entry };
+        append(crash);
+        crashes.add(crash);
+    }
+}
+
+fn now_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 /// Appends a line to the file. Neither allocates nor locks.

@@ -2,7 +2,8 @@
 //!
 //! The file `crashes` in the data folder has a line for each, with five fields separated by spaces: the time in seconds
 //! since the Unix epoch, the machine's group, how often the machine had been resumed, the work (`apply`, `read`,
-//! `open`, `large` or `oversized`), and the index of the entry that was being applied, or 0. Other lines are ignored.
+//! `open`, `large`, `oversized` or `failed`), and the index of the entry that was being applied, or 0. Other lines are
+//! ignored.
 
 use std::{
     fmt,
@@ -36,6 +37,8 @@ pub enum Work {
     Large,
     /// It applies an entry that needs more memory than the host has. The process goes on.
     Oversized,
+    /// It applies an entry that fails although the machine's files are sound. The process goes on.
+    Failed,
 }
 
 impl Work {
@@ -46,6 +49,7 @@ impl Work {
             Self::Open => "open",
             Self::Large => "large",
             Self::Oversized => "oversized",
+            Self::Failed => "failed",
         }
     }
 }
@@ -80,7 +84,7 @@ impl Crash {
             time_s: time_s.parse().ok()?,
             group: group.parse().ok()?,
             resumed: resumed.parse().ok()?,
-            work: [Work::Apply, Work::Read, Work::Open, Work::Large, Work::Oversized]
+            work: [Work::Apply, Work::Read, Work::Open, Work::Large, Work::Oversized, Work::Failed]
                 .into_iter()
                 .find(|known| known.name() == work)?,
             entry: entry.parse().ok()?,
@@ -95,14 +99,15 @@ impl Crash {
     /// Where the machine with this name halts because of a repeated crash, and what to do.
     pub fn stop(&self, name: &str) -> CrashHalt {
         let Self { entry, work, .. } = *self;
-        if work == Work::Oversized {
+        if work == Work::Failed {
+            return CrashHalt::failed(entry);
+        } else if work == Work::Oversized {
             return CrashHalt::oversized(entry, name);
         } else if work == Work::Large {
-            let CrashHalt { before, why } = CrashHalt::oversized(entry, name);
-            return CrashHalt {
-                before,
-                why: format!("this host was killed {KILLS_MAX} times in one entry, so it seems that {why}"),
-            };
+            let oversized = CrashHalt::oversized(entry, name);
+            let why =
+                format!("this host was killed {KILLS_MAX} times in one entry, so it seems that {}", oversized.why);
+            return CrashHalt { why, ..oversized };
         }
         let report = "This is a bug in Telegraft: please report it";
         let why = if entry > 0 {
@@ -114,7 +119,7 @@ impl Crash {
             )
         } else {
             let doing = match work {
-                Work::Apply | Work::Large | Work::Oversized => "wrote to",
+                Work::Apply | Work::Large | Work::Oversized | Work::Failed => "wrote to",
                 Work::Read => "answered a read of",
                 Work::Open => "opened",
             };
@@ -124,7 +129,7 @@ impl Crash {
                  docs/operating/repair/crashing-hosts.md"
             )
         };
-        CrashHalt { before: (entry > 0).then_some(entry), why }
+        CrashHalt { before: (entry > 0).then_some(entry), why, waits_for: None }
     }
 }
 
@@ -159,7 +164,7 @@ impl Crashes {
     /// The crash that halts the machine of a group, which has been `resumed` so many times; `None` if the machine may
     /// run. Crashes from before the newest resumption do not count. The machine halts after:
     ///
-    /// - one oversized entry;
+    /// - one oversized or failed entry;
     /// - `KILLS_MAX` kills in the same large entry;
     /// - a crash at an entry, if the crash before it was at the same entry or in a commit;
     /// - any other two crashes within `REPEATED_WITHIN_S`. No entry is to blame then, so the result names none.
@@ -169,11 +174,11 @@ impl Crashes {
         let newest = *newest_first().next()?;
         let kills = newest_first().filter(|crash| (crash.work, crash.entry) == (Work::Large, newest.entry));
         match newest.work {
-            Work::Oversized => return Some(newest),
+            Work::Oversized | Work::Failed => return Some(newest),
             Work::Large => return (kills.count() >= KILLS_MAX).then_some(newest),
             Work::Apply | Work::Read | Work::Open => {}
         }
-        let previous = newest_first().filter(|crash| crash.work != Work::Large).nth(1)?;
+        let previous = newest_first().filter(|crash| !matches!(crash.work, Work::Large | Work::Failed)).nth(1)?;
         if newest.entry > 0 && (newest.entry == previous.entry || previous.is_in_commit()) {
             return Some(newest);
         }
@@ -212,5 +217,6 @@ mod tests {
         assert_eq!(halts_at("1 2 0 large 7\n2 2 0 apply 7"), None);
         assert_eq!(halts_at("1 2 0 large 7\n2 2 0 large 7\n9999 2 0 large 7"), Some(7));
         assert_eq!(halts_at("1 2 0 oversized 7"), Some(7));
+        assert_eq!(halts_at("1 2 0 failed 7"), Some(7));
     }
 }

@@ -16,7 +16,7 @@ use prost::Message as _;
 use telegraft_directory::{ClusterFeature, DIRECTORY_GROUP};
 use telegraft_machine::engine_name;
 use telegraft_node::{Input, WriteOutcome};
-use telegraft_ports::Cause as RejectionCause;
+use telegraft_ports::{Cause as RejectionCause, WaitReason};
 use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
 };
@@ -255,7 +255,10 @@ impl WriteRouter {
         let unsettled = match self.group.status.current() {
             ReplicaStatus::Runs => None,
             ReplicaStatus::Unsettled(why) => Some(why),
-            ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why) => {
+            ReplicaStatus::Halted(why)
+            | ReplicaStatus::Unusable(why)
+            | ReplicaStatus::Forked(why)
+            | ReplicaStatus::Waits(WaitReason::FailedEntry(_), why) => {
                 return AttemptOutcome::Blocked(self.with_leader_address(Refusal::halted(&why)));
             }
             // Another host leads as soon as one has the machine's engine.

@@ -1,5 +1,8 @@
 //! `telegraft backup verify`: reads one backup, or all scheduled backups in a location, and says what is damaged.
 
+mod file;
+mod indexes;
+
 use std::{collections::BTreeSet, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
@@ -14,13 +17,15 @@ use telegraft_object_store::{
     bundles::BundleCache,
     names::{RecordsFile, StoredBackup, is_machine_folder, machine_of_location, records_location},
 };
+use telegraft_ports::input;
 use telegraft_restore::{
     check::{Checker, Findings, ModuleFindings, check_records},
-    file::verify_file,
+    contents::Contents,
     points::format_time,
     segments::check_bundled_entries,
 };
 
+use self::{file::check_file, indexes::IndexReport};
 use super::{
     failures::{escape_line, restore_failure, unusable_backup_failure},
     reading::with_backups_held,
@@ -35,6 +40,15 @@ struct CheckedMachine {
     findings: Findings,
     /// Why some of its newest entries, which are in bundles, cannot be used.
     damaged_entries: Vec<String>,
+    /// `None` if it has no sound backup.
+    indexes: Option<IndexReport>,
+}
+
+impl CheckedMachine {
+    /// Why the database in its newest backup cannot be used, although the files are unchanged.
+    fn database_damage(&self) -> Option<&String> {
+        self.indexes.as_ref()?.damage.as_ref()
+    }
 }
 
 /// What was found in a location.
@@ -72,9 +86,23 @@ pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
 }
 
 async fn verify_one(file: &Path, output: Output) -> Result<(), Failure> {
-    let contents =
-        Operation::repeatable("checking the backup").wait(verify_file(file)).await.map_err(restore_failure)?;
-    show(&contents, "complete and undamaged: ", output)
+    let checking = Box::pin(check_file(file));
+    let (contents, indexes) =
+        Operation::repeatable("checking the backup").wait(checking).await.map_err(restore_failure)?;
+    if let Some(damage) = indexes.iter().find_map(|report| report.damage.as_ref()) {
+        return Err(Failure::usage(format!("{} is no usable backup: {}", input::name(file), escape_line(damage))));
+    }
+    if output.json {
+        let mut description = match &contents {
+            Contents::Machine(info) => json!(info),
+            Contents::Cluster(info) => json!(info),
+        };
+        description["indexes"] = json!(indexes);
+        return output.json(&description);
+    }
+    show(&contents, "complete and undamaged: ", output)?;
+    indexes.iter().for_each(IndexReport::print_notes);
+    Ok(())
 }
 
 async fn check_location(place: &Path) -> anyhow::Result<CheckedLocation> {
@@ -124,7 +152,9 @@ async fn check_folder(
     for origin in origins {
         let findings = Checker::new(location, &origin, modules, Arc::new(|_| Duration::ZERO)).run().await?;
         let damaged_entries = check_bundled_entries(location, &origin, bundles).await?;
-        machines.push(CheckedMachine { name: machine_of_location(folder), origin, findings, damaged_entries });
+        let name = machine_of_location(folder);
+        let indexes = Box::pin(IndexReport::of_newest_backup(&name, location, &findings)).await;
+        machines.push(CheckedMachine { name, origin, findings, damaged_entries, indexes });
     }
     Ok(machines)
 }
@@ -132,8 +162,10 @@ async fn check_folder(
 /// Prints what was found. Fails unless all files were read and are sound.
 fn report(checked: &CheckedLocation, output: Output) -> Result<(), Failure> {
     let verdicts = || checked.machines.iter().map(|machine| &machine.findings.verdict);
-    let count_damage =
-        |machine: &CheckedMachine| machine.findings.verdict.damaged.len() + machine.damaged_entries.len();
+    let count_damage = |machine: &CheckedMachine| {
+        let damaged_databases = usize::from(machine.database_damage().is_some());
+        machine.findings.verdict.damaged.len() + machine.damaged_entries.len() + damaged_databases
+    };
     let damaged_count = checked.machines.iter().map(count_damage).sum::<usize>() + checked.damaged_records.len();
     let cold_count: usize = verdicts().map(|verdict| verdict.cold.len()).sum();
     let machines: Vec<Value> = checked.machines.iter().map(machine_json).collect();
@@ -156,20 +188,21 @@ fn report(checked: &CheckedLocation, output: Output) -> Result<(), Failure> {
     Err(failure)
 }
 
-fn machine_json(CheckedMachine { name, origin, findings, damaged_entries }: &CheckedMachine) -> Value {
+fn machine_json(CheckedMachine { name, origin, findings, damaged_entries, indexes }: &CheckedMachine) -> Value {
     let verdict = &findings.verdict;
     let restorable = verdict.restorable.map(|it| json!({ "index": it.index, "time": format_time(it.until_us) }));
     json!({
         "name": name, "origin": origin, "backups": findings.backups.len(), "segments": findings.segment_count,
         "restorable": restorable, "damaged": verdict.damaged, "cold": verdict.cold,
-        "damaged_entries": damaged_entries,
+        "damaged_entries": damaged_entries, "indexes": indexes,
     })
 }
 
 fn print_table(checked: &CheckedLocation, output: Output) {
     let mut table = output.table(&["machine", "origin", "backups", "segments", "restorable to"]);
     let mut problems = Vec::new();
-    for CheckedMachine { name, origin, findings, damaged_entries } in &checked.machines {
+    for machine in &checked.machines {
+        let CheckedMachine { name, origin, findings, damaged_entries, .. } = machine;
         let verdict = &findings.verdict;
         let reach = verdict.restorable.map(|state| format!("index {} ({})", state.index, format_time(state.until_us)));
         table.add_row([
@@ -179,6 +212,7 @@ fn print_table(checked: &CheckedLocation, output: Output) {
             findings.segment_count.to_string(),
             reach.unwrap_or_else(|| "nothing".to_owned()),
         ]);
+        problems.extend(machine.database_damage().cloned());
         problems.extend(damaged_entries.iter().map(|why| format!("{name}: {why}")));
         problems.extend(verdict.damaged.iter().map(|(file, why)| format!("{name}: {file} cannot be restored: {why}")));
         problems
@@ -186,4 +220,5 @@ fn print_table(checked: &CheckedLocation, output: Output) {
     }
     output.print_table(&table);
     problems.iter().chain(&checked.damaged_records).for_each(|problem| output.line(&escape_line(problem)));
+    checked.machines.iter().filter_map(|machine| machine.indexes.as_ref()).for_each(IndexReport::print_notes);
 }

@@ -1,4 +1,4 @@
-//! `telegraft machine resume`: continues a machine that crashes have halted, or whose engine no host has any more.
+//! `telegraft machine resume`: continues a machine that crashes or a failing entry have halted, or whose engine no host has any more.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ pub struct ResumeArgs {
     /// Name of the machine, like --machine
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
-    /// Record the entry at this index, which crashes the hosts, as failed
+    /// Record the entry at this index, which crashes the hosts or fails on all of them, as failed
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
     skip: Option<u64>,
     /// Apply the rest of the log with the hosts' engine, although it was written for an older one
@@ -59,7 +59,7 @@ pub async fn resume(target: &Target, args: &ResumeArgs, output: Output) -> Resul
     let how = match args.skip {
         Some(index) => format!("entry {index} is recorded as failed"),
         None if args.new_engine => format!(
-            "host {host_id} applies the entries {first_index} to {last_index} with its engine, and the others copy its data"
+            "host {host_id} applies the log up to entry {last_index} with its engine, and the others copy its data"
         ),
         None => "its halted replicas try again".to_owned(),
     };
