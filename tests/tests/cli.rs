@@ -321,7 +321,20 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         runs[0]["errors"] == 0 && runs[0]["reads"].is_object() && runs[0]["operations"].as_u64() <= Some(20),
         "{runs:?}"
     );
+
+    let count_messages = async |machine: &str| {
+        let arguments = ["--json", "sql", "SELECT count(*) AS n FROM messages", "--machine", machine];
+        at(cluster.client(1)?, &arguments).await?.json()?["rows"][0]["n"].as_u64().context("no count")
+    };
+    let in_main = count_messages("main").await?;
+    at(cluster.client(1)?, &["--json", "machine", "create", "load"]).await?.json()?;
+    let runs = bench(CHAT, &format!("throttle --rate 20 --to leader --machine load --hosts {host}")).await?;
+    ensure!(runs[0]["operations"] == 20 && count_messages("load").await? == 20, "{runs:?}");
+    ensure!(count_messages("main").await? == in_main, "the load on another machine has written to main");
+
     for (command, reason) in [
+        ("bench many --machine load", "leave --machine out"),
+        ("bench --own-cluster --module m.wasm --machine load", "leave --machine out"),
         ("bench stress --rate 5", "only for ramp, throttle, snapshot, join, rollout and scale"),
         ("bench stress --report .", "is a folder"),
         ("bench etcd --module m.wasm --rows 64 --systems health", "none of these systems"),

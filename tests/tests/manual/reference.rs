@@ -23,7 +23,7 @@ have [settings](../operating/machine-settings.md).
 ";
 
 /// The commands that `telegraft --help` leaves out.
-const UNLISTED: [&str; 4] = ["request", "query", "completions", "man-pages"];
+const UNLISTED: [&str; 2] = ["completions", "man-pages"];
 
 const TABLE: &str = "\n| key | default | meaning |\n|---|---|---|\n";
 

@@ -98,6 +98,8 @@ enum Hosts {
 pub struct Cluster {
     /// The hosts' addresses for clients.
     pub addresses: Vec<String>,
+    /// The machine under load; empty for `main`.
+    pub machine: String,
     hosts: Hosts,
     // Dropped after the hosts.
     _folder: Option<TempDir>,
@@ -105,9 +107,15 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster that someone else runs.
-    pub fn given(addresses: &[String]) -> Self {
-        Self { addresses: addresses.to_vec(), hosts: Hosts::Given, _folder: None, _network: None }
+    /// A cluster that someone else runs, and the machine in it that gets the load.
+    pub fn given(addresses: &[String], machine: &str) -> Self {
+        Self {
+            addresses: addresses.to_vec(),
+            machine: machine.to_owned(),
+            hosts: Hosts::Given,
+            _folder: None,
+            _network: None,
+        }
     }
 
     /// Whether someone else runs it.
@@ -133,7 +141,13 @@ impl Cluster {
         joining.iter().try_for_each(|ports| local.add_host(*ports))?;
         local.wait_for_leader(ELECTION_WAIT_MAX).await?;
         let addresses = local.hosts.iter().map(|host| host.client_address()).collect();
-        Ok(Self { addresses, hosts: Hosts::Telegraft(local), _folder: Some(folder), _network: Some(network) })
+        Ok(Self {
+            addresses,
+            machine: String::new(),
+            hosts: Hosts::Telegraft(local),
+            _folder: Some(folder),
+            _network: Some(network),
+        })
     }
 
     /// Starts a cluster of etcd, and waits for its leader.
@@ -142,7 +156,13 @@ impl Cluster {
         let (ports, network) = site.network(size).await?;
         let hosts = EtcdHost::prepare(program, folder.path(), &ports, &network.peers);
         let addresses = hosts.iter().map(|host| host.address.clone()).collect();
-        let mut cluster = Self { addresses, hosts: Hosts::Etcd(hosts), _folder: Some(folder), _network: Some(network) };
+        let mut cluster = Self {
+            addresses,
+            machine: String::new(),
+            hosts: Hosts::Etcd(hosts),
+            _folder: Some(folder),
+            _network: Some(network),
+        };
         cluster.start()?;
         cluster.find_host(true).await?;
         Ok(cluster)
@@ -226,7 +246,7 @@ impl Cluster {
         Ok(vec![self.addresses[host].clone()])
     }
 
-    /// The position of the host that leads `main` if `leads` is true, otherwise that of the first follower. In a
+    /// The position of the host that leads the machine if `leads` is true, otherwise that of the first follower. In a
     /// cluster that the benchmark has started, this waits for an election. In a given cluster, it fails at once if
     /// there is no such host.
     pub async fn find_host(&mut self, leads: bool) -> Result<usize, Failure> {
@@ -246,12 +266,13 @@ impl Cluster {
         }
     }
 
-    /// Whether the host with this address leads `main`, or etcd's cluster; `None` if it does not answer.
+    /// Whether the host with this address leads the machine, or etcd's cluster; `None` if it does not answer.
     async fn leads(&self, address: &str) -> Option<bool> {
         if matches!(self.hosts, Hosts::Etcd(_)) {
             return etcd::leads(&Link::new(address, false, Timeout::default().for_ordinary_call()).ok()?).await;
         }
-        Some(machines_led_by(address).await?.iter().any(|machine| machine == MAIN_NAME))
+        let name = if self.machine.is_empty() { MAIN_NAME } else { self.machine.as_str() };
+        Some(machines_led_by(address).await?.iter().any(|machine| machine == name))
     }
 }
 

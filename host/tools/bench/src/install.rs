@@ -12,19 +12,22 @@ use telegraft_cli_base::{
 };
 use telegraft_proto::v1::ModuleInfo;
 
-use crate::workload::{Api, DEPOSIT, PUT, SEND_MESSAGE};
+use crate::{
+    cluster::Cluster,
+    workload::{Api, DEPOSIT, PUT, SEND_MESSAGE},
+};
 
 /// Time limit for all hosts to apply the module's activation.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Has all hosts serve a module, and returns it with its service.
 pub async fn install(
-    hosts: &[String],
+    cluster: &Cluster,
     module: Option<bytes::Bytes>,
     reuse: bool,
     timeout: Timeout,
 ) -> Result<(ModuleInfo, Api), Failure> {
-    let (connection, module) = serve(hosts, module, reuse, timeout).await?;
+    let (connection, module) = serve(cluster, module, reuse, timeout).await?;
     let service = Service::active(&connection).await?;
     let methods = [(SEND_MESSAGE, Api::Chat), (PUT, Api::Kv), (DEPOSIT, Api::Teller)]
         .map(|(path, api)| (path.trim_start_matches('/'), api));
@@ -40,14 +43,14 @@ pub async fn install(
 
 /// Has all hosts serve a module, whatever its service is. Returns it, and a connection to one of the hosts.
 pub async fn serve(
-    hosts: &[String],
+    cluster: &Cluster,
     module: Option<bytes::Bytes>,
     reuse: bool,
     timeout: Timeout,
 ) -> Result<(Connection, ModuleInfo), Failure> {
-    let connection = Connection::to_any(hosts, timeout).await?;
+    let connection = Connection::to_any(&cluster.addresses, timeout).await?.to_machine(&cluster.machine);
     let module = active_module(&connection, module, reuse).await?;
-    wait_for_module(hosts, &module.digest, timeout).await?;
+    wait_for_module(cluster, &module.digest, timeout).await?;
     Ok((connection, module))
 }
 
@@ -81,11 +84,12 @@ async fn active_module(
 }
 
 /// Waits until all hosts have applied the module's activation, because clients call each of them.
-async fn wait_for_module(hosts: &[String], digest: &str, timeout: Timeout) -> Result<(), Failure> {
+async fn wait_for_module(cluster: &Cluster, digest: &str, timeout: Timeout) -> Result<(), Failure> {
     let begin = Instant::now();
-    for host in hosts {
+    for host in &cluster.addresses {
         loop {
-            let connection = Connection::to_any(std::slice::from_ref(host), timeout).await?;
+            let connection =
+                Connection::to_any(std::slice::from_ref(host), timeout).await?.to_machine(&cluster.machine);
             if list(&connection).await?.iter().any(|module| module.active && module.digest == digest) {
                 break;
             }

@@ -57,7 +57,7 @@ use std::{cell::Cell, fs, path::Path, time::Duration};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
-    connect::Timeout,
+    connect::{Target, Timeout},
     failure::Failure,
     modules::read,
     output::{Output, counted},
@@ -81,15 +81,18 @@ use self::{
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Runs the load and prints the results.
-pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output) -> Result<(), Failure> {
+pub fn run(args: &BenchArgs, target: &Target, output: Output) -> Result<(), Failure> {
+    if !target.machine.is_empty() && (args.has_own_cluster() || args.scenario() == Scenario::Many) {
+        return Err(Failure::usage("this benchmark creates its own cluster or machines: leave --machine out"));
+    }
     let site = args.comparison.as_ref().map_or(&args.site, Comparison::site);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(site.threads.into()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::refused(format!("cannot start the async runtime: {error}")))?;
     let created = Cell::new(None);
     let work = async {
         match &args.comparison {
-            Some(comparison) => comparison.run(timeout, output).await,
-            None => run_scenario(args, hosts, timeout, output, &created).await,
+            Some(comparison) => comparison.run(target.timeout, output).await,
+            None => run_scenario(args, target, output, &created).await,
         }
     };
     // Start the hosts on this thread: they are killed when the thread that started them ends.
@@ -119,11 +122,11 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
 /// Runs a scenario on each of its clusters, and writes the summary and the report.
 async fn run_scenario(
     args: &BenchArgs,
-    hosts: &[String],
-    timeout: Timeout,
+    target: &Target,
     output: Output,
     created: &Cell<Option<CreatedMachines>>,
 ) -> Result<(), Failure> {
+    let timeout = target.timeout;
     let plans = args.plans(timeout)?;
     let module = args.module.as_deref().map(read).transpose()?;
     let report = args.report();
@@ -141,7 +144,7 @@ async fn run_scenario(
     for size in args.sizes() {
         let mut cluster = match size {
             Some(size) => bench.start(size).await?,
-            None => Cluster::given(if args.hosts.is_empty() { hosts } else { &args.hosts }),
+            None => Cluster::given(if args.hosts.is_empty() { &target.hosts } else { &args.hosts }, &target.machine),
         };
         let measured = bench.run_on_cluster(&mut cluster).await;
         // The death of a host explains other failures.
@@ -192,7 +195,7 @@ impl Bench<'_> {
     async fn run_on_cluster(&mut self, cluster: &mut Cluster) -> Result<(), Failure> {
         let args = self.args;
         stderr_line(format_args!("setting up the load on {}", counted(cluster.addresses.len() as u64, "host")));
-        let (module, api) = install::install(&cluster.addresses, self.module.clone(), args.reuse, self.timeout).await?;
+        let (module, api) = install::install(cluster, self.module.clone(), args.reuse, self.timeout).await?;
         let file_system = if args.own_cluster { processes::file_system(&args.site.data) } else { None };
         self.facts = json!({
             "scenario": if args.idle.is_some() { "idle".to_owned() } else { name_of(&args.scenario()) },
@@ -205,7 +208,8 @@ impl Bench<'_> {
             self.runs.extend(runs);
             return Ok(());
         }
-        let workload = Workload::set_up(api, args.data(&self.plans), &cluster.addresses).await?;
+        let data = args.data(&self.plans);
+        let workload = Workload::set_up_in(cluster.machine.clone(), api, data, &cluster.addresses).await?;
         if let Some(seconds) = args.idle {
             self.print(measure::idle(cluster, SETTLE_TIME, Duration::from_secs(seconds)).await?);
             return Ok(());

@@ -243,7 +243,7 @@ async fn run_turn(
 ) -> Result<(), Failure> {
     let plan = row.plan(system, args.turns.plan());
     if system != System::Etcd {
-        serve(&cluster.addresses, Some(module), matches!(system, System::Reuse | System::Floor), timeout).await?;
+        serve(cluster, Some(module), matches!(system, System::Reuse | System::Floor), timeout).await?;
     }
     let written_bytes = if api == Api::Chat { MESSAGE_BYTES } else { VALUE_BYTES };
     let payload_bytes = if plan.reads_percent == 100 { SMALL_VALUE_BYTES } else { written_bytes };

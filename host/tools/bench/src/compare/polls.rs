@@ -80,7 +80,7 @@ async fn run_turn(
         Row::Clients64 => (writes_plan, 0),
         Row::List => (Plan { reads_percent: 100, ..writes_plan }, LISTED_POLLS),
     };
-    serve(&cluster.addresses, Some(module), false, timeout).await?;
+    serve(cluster, Some(module), false, timeout).await?;
     let data = Data::new(plan.clients, preloaded_polls, QUESTION_BYTES);
     let workload = Workload::set_up(Api::Poll, data, &cluster.addresses).await?;
     Ok(measure::load(cluster, &workload, plan).await?.figures)

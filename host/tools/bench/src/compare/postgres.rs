@@ -146,7 +146,7 @@ async fn measure_telegraft(
     timeout: Timeout,
 ) -> Result<Value, Failure> {
     let TelegraftSetup { module, bank, plan } = setup;
-    serve(&cluster.addresses, Some(module), false, timeout).await?;
+    serve(cluster, Some(module), false, timeout).await?;
     let workload = Workload::set_up(Api::Bank(bank), Data::new(1, 0, 0), &cluster.addresses).await?;
     let run = measure_with_best_clients(clients, plan, async |plan| {
         Ok(measure::load(cluster, &workload, plan).await?.figures)

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use clap::{Command, builder::StyledStr};
 
 const GROUPS: [(&str, &str); 5] = [
-    ("Commands for applications", "new dev deploy module call watch logs"),
+    ("Commands for applications", "new dev deploy module request query call watch logs"),
     ("Commands for machines", "machine template rollout setting destination secret webhook"),
     ("Commands for data", "sql import export backup restore"),
     ("Commands for clusters", "serve config cluster status top host debug bench"),

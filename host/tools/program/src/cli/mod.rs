@@ -198,12 +198,12 @@ alarms wait for that too.")]
     /// Write a machine as a SQLite file, or a table or a query as CSV or JSON Lines
     #[command(after_help = export::HELP)]
     Export(export::ExportArgs),
-    /// Send a write through the log
+    /// Send a write through the log, with the gRPC method ClientRequest
     #[command(
         after_help = "Example:\n  telegraft request chat.v1.Chat/CreateUser '{\"name\": \"alice\"}' --client-id me --request-id 1"
     )]
     Request(call::RequestArgs),
-    /// Run a read
+    /// Run a read on one host, with the gRPC method ClientQuery
     #[command(
         after_help = "Example:\n  telegraft query chat.v1.Chat/GetChatUsers '{\"chatId\": \"…\"}' --consistency at-least:42"
     )]
@@ -357,10 +357,7 @@ pub fn run(version: &'static str) -> ExitCode {
         Command::Secret(command) => block_on(secret::run(target, command, output)),
         Command::Whoami => block_on(access::whoami(target, output)),
         Command::Audit(args) => block_on(audit::run(target, args, output)),
-        Command::Bench(_) if !target.machine.is_empty() => {
-            Err(Failure::usage("`bench` puts its load on the machine main: leave --machine out"))
-        }
-        Command::Bench(args) => telegraft_bench::run(args, &target.hosts, timeout, output),
+        Command::Bench(args) => telegraft_bench::run(args, target, output),
         Command::Completions(args) => manual::completions(&Cli::command(), args),
         Command::ManPages(args) => manual::man_pages(Cli::command(), args, output),
         Command::CompileModule => return telegraft_wasm::compile_for_parent(),
@@ -435,7 +432,7 @@ mod tests {
         let all = Cli::command();
         let others: Vec<_> =
             all.get_subcommands().map(clap::Command::get_name).filter(|name| times(name) != 1).collect();
-        assert_eq!(others, ["request", "query", "completions", "man-pages", CompilerProcess::ARGUMENT], "{help}");
+        assert_eq!(others, ["completions", "man-pages", CompilerProcess::ARGUMENT], "{help}");
     }
 
     #[test]
