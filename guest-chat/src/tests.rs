@@ -4,12 +4,9 @@ mod live;
 mod plans;
 mod search;
 
-use prost::Message;
-use telegraft_guest::{Context, Failure, FailureCode, MemoryStore, Module, Store};
-use telegraft_proto::chat::*;
-use uuid::Uuid;
+use telegraft_guest::{Context, Failure, FailureCode, MemoryStore, Module, Store, Uuid, prost::Message};
 
-use crate::{Chat, queries};
+use crate::{Chat, proto::*, queries};
 
 const START_US: u64 = 1_700_000_000_000_000;
 

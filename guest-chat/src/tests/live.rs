@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use prost::Message;
 use telegraft_guest::{
     Caller, Context, Failure,
     FailureCode::{
         FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, ResourceExhausted, Unauthenticated,
     },
-    Module, Store, Subscriber, TestMachine,
+    Module, Store, Subscriber, TestMachine, Uuid,
+    prost::Message,
 };
 
 use super::{refused, some_id};
@@ -52,7 +52,7 @@ impl World {
 
     fn id(&self, name: &str) -> String {
         let store: &dyn Store = self.machine.store();
-        let id = store.first::<(uuid::Uuid,)>("SELECT id FROM users WHERE name = ?1", &[name.into()]).unwrap();
+        let id = store.first::<(Uuid,)>("SELECT id FROM users WHERE name = ?1", &[name.into()]).unwrap();
         id.map(|(id,)| id.to_string()).unwrap_or_default()
     }
 

@@ -12,7 +12,7 @@ use std::{
 
 /// The sources of each template: the constant's name, and pairs of a file or folder in the repository and its path in
 /// the project.
-const TEMPLATES: [(&str, &[(&str, &str)]); 9] = [
+const TEMPLATES: [(&str, &[(&str, &str)]); 10] = [
     (
         "RUST",
         &[
@@ -20,6 +20,22 @@ const TEMPLATES: [(&str, &[(&str, &str)]); 9] = [
             ("examples/poll/build.rs", "build.rs"),
             ("examples/poll/proto", "proto"),
             ("examples/poll/src", "src"),
+        ],
+    ),
+    (
+        "CHAT",
+        &[
+            ("host/tools/author/templates/chat", ""),
+            ("host/tools/author/templates/rust/Cargo.toml.template", "Cargo.toml.template"),
+            ("host/tools/author/templates/rust/clippy.toml", "clippy.toml"),
+            ("host/tools/author/templates/rust/dot-gitignore", "dot-gitignore"),
+            ("host/tools/author/templates/rust/telegraft.toml.template", "telegraft.toml.template"),
+            ("guest-chat/build.rs", "build.rs"),
+            ("guest-chat/scenarios", "scenarios"),
+            ("guest-chat/src", "src"),
+            // A folder with one of the names in `SKIPPED` is embedded only if it is listed.
+            ("guest-chat/src/tests", "src/tests"),
+            ("proto/chat", "proto/chat"),
         ],
     ),
     ("PYTHON", &[("host/tools/author/templates/python", ""), ("examples/poll/proto", "proto")]),
@@ -33,12 +49,12 @@ const TEMPLATES: [(&str, &[(&str, &str)]); 9] = [
 ];
 
 /// Text in this repository that a new project must not have: the file's path in the
-/// project, and pairs of the original text and its replacement. If a file changes so that a text
+/// repository, and pairs of the original text and its replacement. If a file changes so that a text
 /// is no longer found, this build script fails.
-const ADAPTED: [(&str, &[(&str, &str)]); 4] = [
-    ("guest/src/bindings.rs", &[("\"../../wit\"", "\"../wit\"")]),
+const ADAPTED: [(&str, &[(&str, &str)]); 7] = [
+    ("guest/rust/src/bindings.rs", &[("\"../../wit\"", "\"../wit\"")]),
     (
-        "src/lib.rs",
+        "examples/poll/src/lib.rs",
         &[
             (
                 "//! The poll module: `poll.v1.Polls` as a replicated state machine. The same module is written in Python and JavaScript, and\n\
@@ -51,7 +67,7 @@ const ADAPTED: [(&str, &[(&str, &str)]); 4] = [
         ],
     ),
     (
-        "src/tests.rs",
+        "examples/poll/src/tests.rs",
         &[
             (
                 "//! Tests every method and every failure. The messages are the same in every language.",
@@ -62,12 +78,18 @@ const ADAPTED: [(&str, &[(&str, &str)]); 4] = [
         ],
     ),
     (
-        "proto/poll.proto",
+        "examples/poll/proto/poll.proto",
         &[(
             "// Polls: the example module, which is written in Rust, Python and JavaScript.\n",
             "// The service of this module.\n",
         )],
     ),
+    ("guest-chat/build.rs", &[("\"../proto", "\"proto")]),
+    (
+        "guest-chat/scenarios/chat.toml",
+        &[("target/modules/chat.wasm --scenario guest-chat/", "{{name}}.wasm --scenario ")],
+    ),
+    ("guest-chat/src/tests.rs", &[("telegraft_proto::chat::", "crate::proto::")]),
 ];
 
 /// Like [`TEMPLATES`], with paths in the library's folder. The crates are where earlier projects have their copies.
@@ -109,7 +131,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             println!("cargo::rerun-if-changed={}", root.join(source).display());
             collect_files(&root.join(source), place, &mut files)?;
         }
-        adapt(&mut files, &out, &mut adapted)?;
+        adapt(&mut files, &root, &out, &mut adapted)?;
         for (_, page) in files.iter_mut().filter(|(_, file)| file.starts_with(root.join("docs"))) {
             let copy = out.join(format!("{name}.md"));
             fs::write(&copy, without_links_to_files(&fs::read_to_string(&*page)?))?;
@@ -131,7 +153,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         }
         writeln!(code, "];")?;
     }
-    if let Some((missing, _)) = ADAPTED.iter().find(|(place, _)| !adapted.contains(place)) {
+    if let Some((missing, _)) = ADAPTED.iter().find(|(source, _)| !adapted.contains(source)) {
         return Err(format!("ADAPTED in host/tools/author/build.rs: no template has {missing}").into());
     }
     fs::write(out.join("files.rs"), code)?;
@@ -177,12 +199,13 @@ fn collect_files(source: &Path, place: &str, files: &mut Vec<(String, PathBuf)>)
 /// Replaces the files listed in [`ADAPTED`] with adapted copies, which may be templates. Records which ones were found.
 fn adapt(
     files: &mut [(String, PathBuf)],
+    root: &Path,
     out: &Path,
     adapted: &mut BTreeSet<&'static str>,
 ) -> Result<(), Box<dyn Error>> {
-    for (number, (place, changes)) in ADAPTED.iter().enumerate() {
-        let Some(file) = files.iter_mut().find(|(at, _)| at == place) else { continue };
-        adapted.insert(place);
+    for (number, (source, changes)) in ADAPTED.iter().enumerate() {
+        let Some(file) = files.iter_mut().find(|(_, path)| *path == root.join(source)) else { continue };
+        adapted.insert(source);
         let mut text = fs::read_to_string(&file.1)?;
         for (from, to) in *changes {
             if !text.contains(from) {
@@ -195,7 +218,7 @@ fn adapt(
         let copy = out.join(format!("adapted-{number}"));
         fs::write(&copy, text)?;
         let ending = if changes.iter().any(|(_, to)| to.contains("{{")) { ".template" } else { "" };
-        *file = (format!("{place}{ending}"), copy);
+        *file = (format!("{}{ending}", file.0), copy);
     }
     Ok(())
 }

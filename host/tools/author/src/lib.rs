@@ -13,6 +13,7 @@
 //! by byte. A part of a path that begins with `dot-` begins with a dot in the project.
 //! `templates/node` has what TypeScript and JavaScript share, and `templates/application` what
 //! `telegraft new` adds to them. `templates/teams` replaces the poll in that.
+//! `templates/chat` has only a README, because `build.rs` embeds the chat's sources from `guest-chat`.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -50,7 +51,7 @@ pub use library::{has_copied_library, use_program};
 pub use manifest::{Language, Manifest, Sql, check_name};
 pub use manifest_keys::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS};
 pub use reads::{read_by, with_node_settings};
-pub use scaffold::{NewProject, new, new_application, new_teams};
+pub use scaffold::{NewProject, new, new_application, new_chat, new_teams};
 pub use sources::{Sources, project_of};
 pub use update::{UpdateReport, update};
 

@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use crate::{
     BuildError, Language, check_name,
-    files::{APPLICATION, File, JAVASCRIPT, NODE, PYTHON, RUST, SHARED, TEAMS, TYPESCRIPT, write},
+    files::{APPLICATION, CHAT, File, JAVASCRIPT, NODE, PYTHON, RUST, SHARED, TEAMS, TYPESCRIPT, write},
     javascript::{managers::PackageManager, packages},
     library,
 };
@@ -47,6 +47,19 @@ pub fn new(name: &str, language: Language, folder: &Path) -> Result<NewProject, 
         }
     }
     create(name, language, files, folder)
+}
+
+/// Like [`new`], with the sources of the example chat, which is written in Rust.
+///
+/// Only the package and the built file get `name`. The module remains `chat` to a machine, which counts schema versions by
+/// that name. So it can replace the example on a machine, and keep the data.
+///
+/// # Errors
+///
+/// As for [`new`].
+pub fn new_chat(name: &str, folder: &Path) -> Result<NewProject, BuildError> {
+    let files = CHAT.iter().map(|file| render_file(file, name, Language::Rust)).collect::<Result<_, _>>()?;
+    create(name, Language::Rust, files, folder)
 }
 
 /// Like [`new`], for an application: the module in TypeScript, a page, and the manifest that deploys both.

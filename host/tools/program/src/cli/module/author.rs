@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use telegraft_author::{
@@ -27,19 +27,29 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(100);
 /// `telegraft module new`
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Example:
-  telegraft module new my-poll --language typescript     in the folder my-poll
+Examples:
+  telegraft module new my-poll --language typescript     a small poll, in the folder my-poll
+  telegraft module new my-chat --example chat            the sources of the example chat, in Rust
 
-The folder contains a working poll with tests, and a README that lists every command.")]
+The folder contains a working module with tests, and a README that lists every command.")]
 pub struct NewArgs {
     /// Name of the module and its package: lowercase letters, digits and hyphens
     name: String,
     /// Programming language: typescript, javascript, rust or python
-    #[arg(long, short, value_name = "LANGUAGE")]
-    language: Language,
+    #[arg(long, short, value_name = "LANGUAGE", required_unless_present = "example")]
+    language: Option<Language>,
+    /// Start from the sources of this example, instead of a poll
+    #[arg(long, value_name = "NAME")]
+    example: Option<SourceExample>,
     /// Folder of the module; must be empty or not exist yet [default: the name]
     #[arg(value_name = "DIR")]
     folder: Option<PathBuf>,
+}
+
+/// An example module whose sources the program carries.
+#[derive(ValueEnum, Clone, Copy, Debug)]
+enum SourceExample {
+    Chat,
 }
 
 /// `telegraft module build` and `update`
@@ -63,26 +73,39 @@ impl BuildArgs {
 ///
 /// # Errors
 ///
-/// Fails if the name is invalid or the folder is not empty.
+/// Fails if the name is invalid, the folder is not empty, or the example is written in another language.
 pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
     let folder = args.folder.clone().unwrap_or_else(|| PathBuf::from(&args.name));
-    let scaffold =
-        telegraft_author::new(&args.name, args.language, &folder).map_err(|error| build_failure(error, false))?;
+    // Only an example comes without a language.
+    let language = args.language.unwrap_or(Language::Rust);
+    let (created, scenario) = match args.example {
+        None => (telegraft_author::new(&args.name, language, &folder), "poll"),
+        Some(SourceExample::Chat) if language == Language::Rust => {
+            (telegraft_author::new_chat(&args.name, &folder), "chat")
+        }
+        Some(SourceExample::Chat) => {
+            return Err(Failure::usage(format!(
+                "the example chat is written in Rust\n  what to do: leave --language out for the chat, or --example for a poll in {}",
+                language_name(language)
+            )));
+        }
+    };
+    let scaffold = created.map_err(|error| build_failure(error, false))?;
+    let next = next_commands(&scaffold, &args.name, language, scenario);
     if output.json {
         return output.json(&json!({
-            "name": args.name, "language": args.language.as_str(), "folder": absolute(&scaffold.folder), "files": scaffold.files,
-            "next": next_commands(&scaffold, &args.name, args.language).map(|(command, _)| command),
+            "name": args.name, "language": language.as_str(), "folder": absolute(&scaffold.folder), "files": scaffold.files,
+            "next": next.map(|(command, _)| command),
         }));
     }
     output.line(&format!(
         "{}: a module in {}, {} files in {}\n",
         args.name,
-        language_name(args.language),
+        language_name(language),
         scaffold.files.len(),
         absolute(&scaffold.folder).display()
     ));
     output.line("next:");
-    let next = next_commands(&scaffold, &args.name, args.language);
     let width = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
     for (command, what) in next {
         output.line(format!("  {command:<width$}  {what}").trim_end());
@@ -217,7 +240,7 @@ pub fn spinner(doing: &'static str, output: Output) -> ProgressBar {
 }
 
 /// The commands that a user may run after creating a module, with descriptions.
-fn next_commands(made: &NewProject, name: &str, language: Language) -> [(String, &'static str); 4] {
+fn next_commands(made: &NewProject, name: &str, language: Language, scenario: &str) -> [(String, &'static str); 4] {
     let (test, what) = match language {
         Language::Rust => ("cargo test", "run the module's tests, without a cluster"),
         Language::Python => (".telegraft/venv/bin/python -m unittest", "after a build: run the module's tests"),
@@ -231,7 +254,7 @@ fn next_commands(made: &NewProject, name: &str, language: Language) -> [(String,
         ),
         (test.to_owned(), what),
         (
-            format!("telegraft module test {name}.wasm --scenario scenarios/poll.toml"),
+            format!("telegraft module test {name}.wasm --scenario scenarios/{scenario}.toml"),
             "after a build: test it in a simulated cluster with crashing leaders",
         ),
     ]
