@@ -66,7 +66,7 @@ UNSTABLE = re.compile(
       \d{4}-\d\d-\d\dT[\d:.]+Z                       # a time
     | \b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b  # a UUID
     | \b[0-9a-f]{8,}\b                               # a digest, or the id of a cluster
-    | (?<=index\ )\d+                                # a log index
+    | (?<=index\ )\d+ | (?<="index":\ ")\d+          # a log index, also in JSON
     | \b[\d.,]+\ (ms|s|B|KiB|MiB|bytes|fuel)\b       # a duration or a size
     | (?<!\d\.)\b0\.\d+\.\d+\b(?!\.)                 # a version
     """,
@@ -291,7 +291,10 @@ class Reader:
         self.shells = 0
         self.join_token = ""
         (self.logs / "home").mkdir()
-        self.variables = {name: value for name, value in os.environ.items() if not name.startswith("TELEGRAFT_")} | {
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("TELEGRAFT_")}
+        # A page's module in Rust is built in its own folder, and not in that of the repository.
+        inherited.pop("CARGO_TARGET_DIR", None)
+        self.variables = inherited | {
             "PATH": f"{shared / 'bin'}:{os.environ['PATH']}",
             "PWD": str(self.logs / "home"),
             "PYTHON": sys.executable,
