@@ -1,10 +1,11 @@
 //! Runs the commands of the README and of the start page in an empty folder, as a reader types them.
 //!
-//! Each line of a block `sh` is a command. A block `text` has lines that the last command prints, with `…` for any
-//! text. Only the ports differ from the page, and `PID` stands for the leader's process.
+//! Each line of a block `sh` is a command, unless it ends with a backslash. A block `text` has lines that the last
+//! command prints, with `…` for any text. Only the ports differ from the page, and `PID` stands for the leader's
+//! process. After a line `<!-- test: fails -->`, the next command must exit with 1.
 
 use std::{
-    env, fs,
+    env, fs, mem,
     process::{Child, Command, Stdio},
     time::Duration,
 };
@@ -34,6 +35,8 @@ struct Reader {
     dev: Option<Child>,
     /// What the last command has printed.
     printed: String,
+    /// The exit code that the next command must have.
+    expected_code: i32,
 }
 
 impl Reader {
@@ -91,10 +94,14 @@ impl Reader {
             ["make", task] => {
                 let makefile = fs::read_to_string(in_repository("Makefile"))?;
                 ensure!(makefile.contains(&format!("\n{task}:")), "the Makefile has no such task");
+                let steps = fs::read_to_string(in_repository(".ci/run"))?;
+                let is_run = |step: &str| steps.contains(&format!("\nstep {step}\n"));
+                ensure!(is_run(task) || is_run(&format!("{task}-check")), ".ci/run does not run this task");
             }
             _ => {
                 let ran = self.run(&line).await?;
-                ensure!(ran.code == 0, "{ran:?}");
+                let expected_code = mem::take(&mut self.expected_code);
+                ensure!(ran.code == expected_code, "{ran:?}");
                 self.printed = ran.stdout + &ran.stderr;
             }
         }
@@ -122,16 +129,24 @@ impl Drop for Reader {
 async fn follow(page: &str) -> Result<()> {
     let ports = DevPorts::reserve()?;
     let folder = tempfile::tempdir()?;
-    let mut reader = Reader { ports, folder, exports: String::new(), dev: None, printed: String::new() };
+    let mut reader =
+        Reader { ports, folder, exports: String::new(), dev: None, printed: String::new(), expected_code: 0 };
     let mut block = "";
+    let mut command = String::new();
     let text = fs::read_to_string(in_repository(page))?;
     for (number, line) in (1..).zip(text.lines()) {
         let place = || format!("{page}:{number}: {line}");
         ensure!(!block.is_empty() || !line.starts_with("    "), "{}: a command needs a block `sh`", place());
         match (line.strip_prefix("```"), block) {
             (Some(language), _) => block = language,
-            (None, "sh") => reader.types(line).await.with_context(place)?,
+            (None, "sh") => {
+                command.push_str(line.trim_end_matches('\\'));
+                if !line.ends_with('\\') {
+                    reader.types(&mem::take(&mut command)).await.with_context(place)?;
+                }
+            }
             (None, "text") => reader.sees(line).with_context(place)?,
+            _ if line == "<!-- test: fails -->" => reader.expected_code = 1,
             _ => {}
         }
     }
