@@ -194,7 +194,9 @@ impl Table {
     ) -> Option<NewKey> {
         let value = |column| row.get_new_column_value(column);
         if self.is_without_rowid {
-            let bytes = (0..row.get_column_count()).map(|column| value_bytes(value(column))).sum();
+            // A virtual column is not stored, and cannot be read here.
+            let stored_values = (0..row.get_column_count()).map(value).filter(Result::is_ok);
+            let bytes = stored_values.map(value_bytes).sum();
             return (bytes > BYTES_MAX).then(|| NewKey { index: String::new(), is_row: true, bytes });
         }
         let mut keys = indexes.map(|index| (index, index.key_bytes(value)));

@@ -1,6 +1,6 @@
 //! Decides the result of a statement that has run.
 
-use rusqlite::Error as SqlError;
+use rusqlite::{Error as SqlError, ErrorCode};
 use telegraft_ports::Cause;
 
 use super::{
@@ -63,17 +63,18 @@ pub(super) fn decide_result(
 /// Converts SQLite's error into the statement's result. If SQLite has rolled back the statement, also undoes the growth
 /// of the data.
 fn failure(context: &StatementContext<'_>, kind: StatementKind, before: &StateBeforeRun, error: SqlError) -> SqlEnd {
+    let may_have_kept_rows = kind.may_keep_rows && error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation);
     let end = match classify(context, error) {
         SqlEnd::Guest(StoreError::TooLarge(_)) if kind.makes_index => SqlEnd::Guest(StoreError::TooLarge(format!(
             "a key of the index, or a value that it is made from, has more than {KEY_BYTES_MAX} bytes"
         ))),
         end => end,
     };
-    // The hook does not see whether SQLite has rolled back the statement, so SQLite's counts of changes must tell. If
-    // the total has not moved, the statement was undone. If only triggers have changed rows, this is unknown, and the
-    // larger size counts.
+    // The hook does not see whether the conflict clause FAIL has kept rows, so SQLite's counts of changes must tell. If
+    // the total has not moved, none are kept. If only triggers have changed rows, this is unknown, and the larger size
+    // counts.
     let effects = context.policy.effects();
-    let is_undone = context.conn.total_changes() == before.changes;
+    let is_undone = !may_have_kept_rows || context.conn.total_changes() == before.changes;
     effects.unlist(&before.effects, is_undone);
     if is_undone {
         effects.set_growth_bytes(before.growth_bytes);
