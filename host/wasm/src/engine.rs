@@ -97,7 +97,10 @@ pub(crate) const TABLE_ELEMENTS_MAX: usize = 65_536;
 /// Size of a guest's stack, in bytes. It is fixed, because with a larger stack on one host a recursion would succeed on
 /// that host only. An optimized Wasmtime counts it from the very frame that calls the guest, so it is equal in all
 /// builds, which `make optimized-check` verifies. See also [`crate::allocator`].
-const WASM_STACK_BYTES: usize = 512 << 10;
+///
+/// A stored module must recurse as deep as it did on its first engine, which had half of this. Each Wasmtime may compile
+/// a function to a larger frame: that of QuickJS's interpreter has grown by a sixth.
+const WASM_STACK_BYTES: usize = 1 << 20;
 
 /// Fuel for instantiation (start functions, initialization). The amount used differs between platforms, so a guest's
 /// own limit is set only afterwards, and this bound is so far above what an inspected module needs that it never

@@ -44,12 +44,12 @@ async fn a_recursion_ends_at_the_recorded_depth_also_if_it_runs_sql_there() -> R
     // With SQL, only the frames on the guest's way to the import are added, and none of the host.
     assert!(depths[0] == depths[1] && depths[2] == depths[3] && depths[0] - depths[2] < 8, "{depths:?}");
     let is_arm = cluster.machine(1).await?.engine.contains("aarch64");
-    assert_eq!(depths, if is_arm { [8186, 8186, 8185, 8185] } else { [8188, 8188, 8186, 8186] });
+    assert_eq!(depths, if is_arm { [16378, 16378, 16377, 16377] } else { [16380, 16380, 16378, 16378] });
 
     cluster.install(&wat::parse_str(include_str!("depth-0.2.wat"))?).await?;
     let host = cluster.client(1)?;
     let depths = [deepest(host, true, 0).await?, deepest(host, true, 1).await?, deepest(host, true, 2).await?];
     assert!(depths[0] - depths[1] < 8 && depths[0] - depths[2] < 8, "{depths:?}");
-    assert_eq!(depths, if is_arm { [8185; 3] } else { [8186; 3] });
+    assert_eq!(depths, if is_arm { [16377; 3] } else { [16378; 3] });
     cluster.passed()
 }
