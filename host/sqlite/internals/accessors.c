@@ -246,12 +246,11 @@ struct TelegraftKey telegraft_new_key(const sqlite3 *connection, int cursor_numb
     return (struct TelegraftKey){.index = NULL};
   }
   for (const Index *index = table->pIndex; index != NULL; index = index->pNext) {
-    if (index->tnum == cursor->pgnoRoot) {
-      _Bool is_row = !HasRowid(table) && IsPrimaryKeyIndex(index);
+    _Bool is_table = !HasRowid(table) && IsPrimaryKeyIndex(index);
+    if (index->tnum == cursor->pgnoRoot && !is_table) {
       return (struct TelegraftKey){
         .index = index->zName,
-        .is_row = is_row,
-        .column_count = is_row ? index->nColumn : index->nKeyCol,
+        .column_count = index->nKeyCol,
         .record = (const unsigned char *)record->z,
         .record_bytes = record->n,
       };

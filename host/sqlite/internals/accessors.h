@@ -130,8 +130,6 @@ void telegraft_forget_registers(const struct TelegraftFrame *frame);
 struct TelegraftKey {
   /* The name of the index. Null if there is no such key. */
   const char *index;
-  /* Whether the index is the table itself, which is WITHOUT ROWID. */
-  _Bool is_row;
   /* The number of the record's first columns that are the key. The others find the row. */
   int column_count;
   /* The beginning of the record, which has its whole header. */
@@ -141,7 +139,7 @@ struct TelegraftKey {
 
 /* The statement that changes the row. */
 const struct Vdbe *telegraft_changing_statement(const struct sqlite3 *connection);
-/* The key in this register, if this cursor is open on an index of the changed row's table. */
+/* The key in this register, if this cursor is open on an index of the changed row's table, and not on that table. */
 struct TelegraftKey telegraft_new_key(const struct sqlite3 *connection, int cursor_number, int register_number);
 
 /* Duplicates, which src/indexes/duplicates.rs explains */

@@ -145,64 +145,52 @@ impl KeyCheck {
         change: &RowChange,
     ) -> Option<LongKey> {
         let table_keys = keys.tables.get(table)?;
-        let key = match &mut self.reader {
-            Some(reader) => table_keys.long_key(row, change, reader),
-            None => {
-                if let Some(index) = table_keys.opaque_indexes.first() {
-                    return Some(LongKey::Computed {
-                        table: table.to_owned(),
-                        index: index.clone(),
-                        max: BYTES_MAX as u64,
-                    });
-                }
-                table_keys.long_key_in_columns(row, table_keys.indexes.iter())
-            }
-        }?;
-        let table = table.to_owned();
-        let bytes = key.bytes as u64;
+        let value = |column| row.get_new_column_value(column);
         let max = BYTES_MAX as u64;
-        Some(if key.is_row {
-            LongKey::Row { table, bytes, max }
-        } else {
-            LongKey::Index { index: key.index, table, bytes, max }
-        })
+        if self.reader.is_none()
+            && let Some(index) = table_keys.opaque_indexes.first()
+        {
+            return Some(LongKey::Computed { table: table.to_owned(), index: index.clone(), max });
+        }
+        if table_keys.is_without_rowid {
+            // A virtual column is not stored, and cannot be read here.
+            let stored_values = (0..row.get_column_count()).map(value).filter(Result::is_ok);
+            let bytes: usize = stored_values.map(value_bytes).sum();
+            if bytes > BYTES_MAX {
+                return Some(LongKey::Row { table: table.to_owned(), bytes: bytes as u64, max });
+            }
+        }
+        let key = match &mut self.reader {
+            Some(reader) => {
+                let complete_indexes = table_keys.indexes.iter().filter(|index| !index.is_partial);
+                long_key_in_columns(complete_indexes, value).or_else(|| table_keys.long_computed_key(change, reader))
+            }
+            None => long_key_in_columns(table_keys.indexes.iter(), value),
+        }?;
+        Some(LongKey::Index { index: key.index, table: table.to_owned(), bytes: key.bytes as u64, max })
     }
 }
 
 impl Table {
-    fn long_key(&self, row: &PreUpdateNewValueAccessor, change: &RowChange, reader: &mut KeyReader) -> Option<NewKey> {
-        let complete_indexes = self.indexes.iter().filter(|index| !index.is_partial);
-        if let Some(key) = self.long_key_in_columns(row, complete_indexes) {
-            return Some(key);
-        }
-        if self.opaque_indexes.is_empty() && !self.indexes.iter().any(|index| index.is_partial) {
-            return None;
-        }
-        // The columns have settled the other indexes. Their registers may have the key of a row that an upsert has only
-        // tried to insert.
-        reader.long_keys(change, BYTES_MAX).find(|key| {
-            let is_partial = |index: &Index| index.is_partial && index.name == key.index;
-            self.opaque_indexes.contains(&key.index) || self.indexes.iter().any(is_partial)
-        })
+    /// The first key that is too long, among those that do not follow from the row's columns.
+    fn long_computed_key(&self, change: &RowChange, reader: &mut KeyReader) -> Option<NewKey> {
+        let partial_indexes = self.indexes.iter().filter(|index| index.is_partial).map(|index| &index.name);
+        let names = self.opaque_indexes.iter().chain(partial_indexes);
+        // Most tables have none, and then the program need not be searched.
+        names.clone().next()?;
+        // The registers of the other indexes may have the key of a row that an upsert has only tried to insert.
+        reader.long_keys(change, BYTES_MAX).find(|key| names.clone().any(|name| *name == key.index))
     }
+}
 
-    /// The row if it is a key that is too long, or else its first such key in these indexes.
-    fn long_key_in_columns<'i>(
-        &self,
-        row: &PreUpdateNewValueAccessor,
-        indexes: impl Iterator<Item = &'i Index>,
-    ) -> Option<NewKey> {
-        let value = |column| row.get_new_column_value(column);
-        if self.is_without_rowid {
-            // A virtual column is not stored, and cannot be read here.
-            let stored_values = (0..row.get_column_count()).map(value).filter(Result::is_ok);
-            let bytes = stored_values.map(value_bytes).sum();
-            return (bytes > BYTES_MAX).then(|| NewKey { index: String::new(), is_row: true, bytes });
-        }
-        let mut keys = indexes.map(|index| (index, index.key_bytes(value)));
-        let (index, bytes) = keys.find(|(_, bytes)| *bytes > BYTES_MAX)?;
-        Some(NewKey { index: index.name.clone(), is_row: false, bytes })
-    }
+/// The first key of a row in these indexes that is too long.
+fn long_key_in_columns<'i, 'v>(
+    indexes: impl Iterator<Item = &'i Index>,
+    value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
+) -> Option<NewKey> {
+    let mut keys = indexes.map(|index| (index, index.key_bytes(&value)));
+    let (index, bytes) = keys.find(|(_, bytes)| *bytes > BYTES_MAX)?;
+    Some(NewKey { index: index.name.clone(), bytes })
 }
 
 fn value_bytes(value: rusqlite::Result<ValueRef<'_>>) -> usize {

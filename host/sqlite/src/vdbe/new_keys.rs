@@ -47,8 +47,6 @@ pub(crate) struct RowChange(*const sys::sqlite3);
 /// The key of a changed row in one index.
 pub(crate) struct NewKey {
     pub(crate) index: String,
-    /// Whether the key is the whole row, in a table WITHOUT ROWID.
-    pub(crate) is_row: bool,
     pub(crate) bytes: usize,
 }
 
@@ -81,11 +79,7 @@ impl KeyReader {
                 (key, index, slice::from_raw_parts(key.record, key.record_bytes.unsigned_abs() as usize))
             };
             let bytes = key_bytes(record, key.column_count.unsigned_abs() as usize);
-            (bytes > bytes_max).then(|| NewKey {
-                index: index.to_string_lossy().into_owned(),
-                is_row: key.is_row,
-                bytes,
-            })
+            (bytes > bytes_max).then(|| NewKey { index: index.to_string_lossy().into_owned(), bytes })
         })
     }
 }
