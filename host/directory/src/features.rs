@@ -7,7 +7,7 @@
 /// The highest feature level that this version understands.
 ///
 /// Raise it once in each release that adds a command, a field or a rule that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 13;
+pub const FEATURE_LEVEL: u32 = 14;
 
 /// A behavior that hosts of an earlier release lack. [`ClusterFeature::level`] lists the features of each level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,6 +133,9 @@ pub enum ClusterFeature {
     FirstAttempts,
     /// The cluster stores keys of the hosts' configuration.
     StoredConfiguration,
+
+    /// Segments of the archived log record the outcomes of their entries. Earlier releases cannot read those segments.
+    ArchivedOutcomes,
 }
 
 impl ClusterFeature {
@@ -197,6 +200,7 @@ impl ClusterFeature {
             | Self::ManagedCertificates
             | Self::FirstAttempts
             | Self::StoredConfiguration => 13,
+            Self::ArchivedOutcomes => 14,
         }
     }
 

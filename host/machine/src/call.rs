@@ -51,7 +51,7 @@ impl Core {
         let started_at = self.costs().begin();
         let reused = if reuse { batch.take_instance() } else { None };
         let was_reused = reused.is_some();
-        let mut limits = active.limits;
+        let mut limits = self.enforced_limits(active.limits);
         // Every replica must use the machine's replicated limits. The injected defect uses a limit of this host
         // instead.
         if defects::active(Defect::NondeterministicGuest) {
@@ -59,7 +59,7 @@ impl Core {
         }
         let mut guest = match reused {
             Some(guest) => guest,
-            None => active.fresh_instance(self.compiler())?,
+            None => self.compiler().fresh(&active.prepared, limits.into(), Arc::clone(&active.label))?,
         };
         let answer = self.call_instance(batch.meta(), &mut guest, &limits, ask)?;
         if let Some(started_at) = started_at {
@@ -84,8 +84,9 @@ impl Core {
         limits: &Limits,
         ask: &GuestRequest<'_>,
     ) -> Result<Bytes, CallAbort> {
-        let mut guest = Guest::instantiate(&module.prepared, (*limits).into(), Arc::clone(&module.label), None)?;
-        self.call_instance(batch.meta(), &mut guest, limits, ask)?
+        let limits = self.enforced_limits(*limits);
+        let mut guest = Guest::instantiate(&module.prepared, limits.into(), Arc::clone(&module.label), None)?;
+        self.call_instance(batch.meta(), &mut guest, &limits, ask)?
     }
 
     /// Makes one call, and lends the database to the instance for it.

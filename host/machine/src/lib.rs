@@ -22,8 +22,10 @@
 //! |---|---|
 //! | `crashes` | what a machine does about entries that end its process |
 //! | `options` | the settings of a host's machines; the engine's name |
+//! | `engine_rules` | in what the engines of earlier releases differ, for replays of their archives |
 //! | `state` | the machine's own tables (`state/schema.rs` lists them) and the parts of them that are kept in memory |
 //! | `agree` | the effect digest, checkpoints that compare it, and the digest of the whole state |
+//! | `outcomes` | the record of each applied entry, which a replay of the archive follows |
 //! | `measure` | the cost of calls, for trials and benchmarks |
 //! | `core` | the machine in this process, divided by lifetime: the process, the open transaction |
 //! | `call` | calls of the module for an entry |
@@ -112,11 +114,13 @@ mod apply;
 mod call;
 mod core;
 mod crashes;
+mod engine_rules;
 mod load;
 mod measure;
 mod modules;
 mod open;
 mod options;
+mod outcomes;
 mod read;
 mod sending;
 mod snapshots;
@@ -131,12 +135,14 @@ pub use self::{
         policy::CommitPolicy,
     },
     crashes::{CrashHalt, Failpoint, entry_being_applied, mark_skipped, set_entry_being_applied},
+    engine_rules::is_first_engine,
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{check_database, open, open_or_rebuild, open_with},
     options::{
-        HostEnvironment, MachineOptions, ReadClock, SESSION_ENTRIES, engine_name, is_first_engine,
-        keep_temporary_files_in, rename_engine,
+        HostEnvironment, MachineOptions, ReadClock, SESSION_ENTRIES, engine_name, keep_temporary_files_in,
+        rename_engine,
     },
+    outcomes::{files::OutcomeFolder, record::OutcomeRecord, recorder::RecordComparison},
     read::{
         export::Export,
         indexes::compare_indexes_in_folder,

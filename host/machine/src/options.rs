@@ -48,25 +48,6 @@ fn real_engine_name() -> String {
     format!("wasmtime {wasmtime}, sqlite {sqlite}, {}, settings {settings}", telegraft_wasm::PROCESSOR)
 }
 
-/// Whether this is the name of the engine of the release 21d23c1. Its hosts cannot be in a cluster with later ones, so
-/// they cannot pass on their state.
-#[must_use]
-pub fn is_first_engine(name: &str) -> bool {
-    name.ends_with(", settings 3")
-}
-
-/// Whether this is the name of the engine of the release e3f8f8e4, the first with a bound on the memory of a write's
-/// statement.
-pub(crate) fn is_first_bounded_engine(name: &str) -> bool {
-    name.ends_with(", settings 18")
-}
-
-/// Whether this is the name of the engine of the release 0.5.0, which estimates the memory of a write's statement and
-/// never measures it.
-pub(crate) fn is_estimating_engine(name: &str) -> bool {
-    name.ends_with(", settings 19")
-}
-
 /// What a machine must know of a running host, which changes over time.
 pub trait HostEnvironment: fmt::Debug + Send + Sync {
     /// Whether all hosts of the cluster know states that share chunks. Until then, each is a whole database.
@@ -111,7 +92,8 @@ pub struct MachineOptions {
     pub checkpoint_bytes: Option<u64>,
     /// The modules that the cluster keeps for all machines. `None` if the machine is alone, as in tests.
     pub modules: Option<Arc<dyn ModuleStore>>,
-    /// The host. Without one, an activation waits until its kept state is written.
+    /// The host. Without one, an activation waits until its kept state is written, and no
+    /// [outcomes](crate::outcomes) are recorded.
     pub host: Option<Arc<dyn HostEnvironment>>,
     /// The clock of reads. Without one, a read has the time of the newest entry.
     pub read_clock: Option<ReadClock>,

@@ -37,14 +37,17 @@ pub(crate) struct StatementResult {
 }
 
 impl Statement<'_> {
-    /// Runs it for all rows, as the first thing in the savepoint `_telegraft_entry`. After a failure, that must be
-    /// undone.
-    pub(crate) fn run(&self, database: &mut Database, meta: &Meta, limits: &Limits) -> StatementResult {
+    /// The statement's limits in a machine with these `limits`: it gets more steps than a write.
+    pub(crate) fn limits(&self, meta: &Meta, limits: Limits) -> Limits {
         let extra_steps = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
         let extra_steps = extra_steps.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
-        let sql_steps = limits.sql_steps.saturating_add(extra_steps).min(Limits::MAX.sql_steps);
-        let limits = SqlLimits { sql_steps, ..SqlLimits::from(*limits) };
-        database.enter_guest(&limits, &context(meta).stamp());
+        Limits { sql_steps: limits.sql_steps.saturating_add(extra_steps).min(Limits::MAX.sql_steps), ..limits }
+    }
+
+    /// Runs it for all rows within [its limits](Self::limits), as the first thing in the savepoint `_telegraft_entry`.
+    /// After a failure, that must be undone.
+    pub(crate) fn run(&self, database: &mut Database, meta: &Meta, limits: &Limits) -> StatementResult {
+        database.enter_guest(&SqlLimits::from(*limits), &context(meta).stamp());
         let changed = self.run_rows(database);
         StatementResult { changed, sql_steps: database.leave_guest().sql_steps }
     }

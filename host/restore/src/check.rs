@@ -443,7 +443,7 @@ mod tests {
         let mut log = MemStorage::new();
         let entries = [1, 2].map(|index| Entry { term: 1, index, kind: EntryKind::Normal, data: command.into() });
         log.append(&entries).unwrap();
-        let segment = Segment::of_log(&log, index..=index, |_| Ok(None)).unwrap();
+        let segment = Segment::of_log(&log, index..=index, None, |_| Ok(None)).unwrap();
         let file = SegmentFile::new(segment.indexes(), segment.time_us());
         fs::write(folder.join(file.name()), segment.encode("a.2")).unwrap();
         file

@@ -12,6 +12,7 @@
 //! | [`projects`] | whether a project's page and routes belong to the active modules |
 //! | [`timeline`], [`consistent_cut`], [`alignment`] | the states at which machines agree about the calls between them |
 //! | [`roll_forward`], [`replay`], [`scratch`] | the state at a point, and its temporary files |
+//! | `confirmation` | how far the archive's digests confirm a replay, and which entries differ |
 
 #![forbid(unsafe_code)]
 
@@ -19,6 +20,7 @@ pub mod alignment;
 pub mod arrival;
 pub mod check;
 pub mod compression;
+mod confirmation;
 pub mod consistent_cut;
 pub mod contents;
 pub mod error;

@@ -6,7 +6,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, fs, io, path::Path};
 
 use anyhow::{Context as _, anyhow, ensure};
-use telegraft_machine::{BadBackup, SavedMachine, Segment, engine_name, inspect_backup, origin_id, read_backup};
+use telegraft_machine::{BadBackup, SavedMachine, Segment, inspect_backup, origin_id, read_backup};
 use telegraft_object_store::{
     Content,
     bundles::{ArchivedLog, BundleCache, SegmentCopy},
@@ -22,7 +22,7 @@ use crate::{
     error::Error,
     file::Backup,
     points::{ARCHIVE_LAG_US, MachineArchive, Point, unix_micros, unusable_backup},
-    roll_forward::{RollForward, UnconfirmedEntries},
+    roll_forward::RollForward,
     segments::read_segment,
 };
 
@@ -242,8 +242,7 @@ impl Replay {
         }
     }
 
-    /// Does the work of [`Self::run`]: unpacks the backup, applies the segments, and has results of another engine
-    /// confirmed.
+    /// Does the work of [`Self::run`]: unpacks the backup, applies the segments, and has doubtful results confirmed.
     async fn apply_all(
         &mut self,
         compiler: Compiler,
@@ -278,20 +277,15 @@ impl Replay {
         if self.followed.is_some() {
             return Ok(state);
         }
-        let Some(UnconfirmedEntries { engine, last }) = state.unconfirmed().cloned() else { return Ok(state) };
+        let Some(last) = state.in_doubt_through() else { return Ok(state) };
         report(Progress::Stage("comparing with the recorded results"));
         let ahead = tempfile::tempdir_in(folder).context("cannot make a folder for a copy of the state")?;
         let to = ahead.path().to_owned();
         let (copy, state) = spawn_blocking(move || (state.copy_to(&to), state)).await?;
-        if !self.is_confirmed_later(copy?, last).await? {
-            report(Progress::Warning(format!(
-                "the engine [{}] applied the entries up to {last}, and this program has [{}]. The archive has no \
-                 digest that confirms the replay after index {}, so the results may differ from those that clients got. \
-                 Check the restored data, or restore with the program that has that engine.",
-                engine.escape_debug(),
-                engine_name(),
-                state.confirmed()
-            )));
+        if !self.is_confirmed_later(copy?, last).await?
+            && let Some(warning) = state.unconfirmed_warning()
+        {
+            report(Progress::Warning(warning));
         }
         Ok(state)
     }
@@ -334,15 +328,13 @@ impl Replay {
         Ok(state)
     }
 
-    /// Replays beyond the point, on a copy, until a checkpoint or the next backup confirms the entries up to `last`.
-    /// Returns false if the usable files end before, and an error if the results differ.
+    /// Replays beyond the point, on a copy, until a recorded digest confirms the entries up to `last`. Returns
+    /// false if the usable files end before, and an error if the results differ.
     async fn is_confirmed_later(&mut self, mut copy: RollForward, last: Index) -> anyhow::Result<bool> {
         let next = self.past.backups.iter().find(|kept| kept.index >= copy.index()).cloned();
         let through = next.as_ref().map_or(Index::MAX, |kept| kept.index);
         while copy.index() < through {
-            let Ok(segment) = self.segment_after(copy.index(), copy.last_command_digest()).await else {
-                return Ok(false);
-            };
+            let Ok(segment) = self.segment_after(copy.index(), copy.last_command_digest()).await else { break };
             copy = match spawn_blocking(move || copy.apply(&segment, through, &|_| {})).await? {
                 Ok(copy) if copy.confirmed() >= last => return Ok(true),
                 Ok(copy) => copy,
@@ -351,12 +343,15 @@ impl Replay {
                 Err(_) => return Ok(false),
             };
         }
-        let Some(next) = next else { return Ok(false) };
-        let Ok(next) = open_backup(&self.past.location, &next.name()).await else { return Ok(false) };
-        let Ok(info) = next.read_blocking(inspect_backup).await? else {
-            return Ok(false);
-        };
-        Ok(copy.compare_with(&info).map_err(|stopped| stopped.why)?)
+        if let Some(next) = next.filter(|next| next.index == copy.index())
+            && let Ok(backup) = open_backup(&self.past.location, &next.name()).await
+            && let Ok(info) = backup.read_blocking(inspect_backup).await?
+            && copy.compare_with(&info).map_err(|stopped| stopped.why)?
+        {
+            return Ok(true);
+        }
+        copy.check_records().map_err(|stopped| stopped.why)?;
+        Ok(false)
     }
 
     /// Reads a segment that has the entry after `index`. `previous` is the digest of the command at `index`.
@@ -428,7 +423,7 @@ async fn restore_refused(past: &MachineArchive, point: Point, why: &anyhow::Erro
 ///
 /// # Errors
 ///
-/// If the file cannot be used, or an entry cannot be applied.
+/// If the file cannot be used, or an entry cannot be applied or differs from its record.
 pub async fn replay_from_file(
     file: &Backup,
     saved: &SavedMachine,
@@ -453,6 +448,10 @@ pub async fn replay_from_file(
                 .await?
                 .map_err(|stopped| stopped.why)?;
         }
+    }
+    // A replay that follows the calls is only made for its timeline, and may go beyond the point that is restored.
+    if !follows {
+        state.check_records().map_err(|stopped| stopped.why)?;
     }
     Ok(state)
 }

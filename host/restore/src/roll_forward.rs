@@ -3,7 +3,7 @@
 //!
 //! A host never applies the entries of another engine. This copy does, because the program with that engine may be
 //! gone: it takes the name of whichever engine the next entry needs. The effect digests that the hosts have recorded,
-//! in their reports of checkpoints and in later backups, show whether it gets the same results.
+//! with each entry, in their reports of checkpoints and in later backups, show whether it gets the same results.
 
 use std::{
     fs,
@@ -14,14 +14,14 @@ use std::{
 
 use telegraft_machine::{
     BackupInfo, BackupLabel, MachineOptions, Segment, back_up, engine_name, module_entry,
-    trial::{ENTRIES_PER_TRANSACTION, OfflineMachine},
+    trial::{ENTRIES_PER_TRANSACTION, OfflineMachine, ReplayedEntries},
 };
-use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitReason};
+use telegraft_ports::{Digest, Machine as _, MachineFault, ModuleStore, WaitReason, chain};
 use telegraft_raft::{Entry, Index};
 use telegraft_sqlite::files::file_fault;
 use telegraft_wasm::Compiler;
 
-use crate::timeline::Timeline;
+use crate::{confirmation::Confirmation, timeline::Timeline};
 
 /// A machine that continues from a backup.
 pub struct RollForward {
@@ -42,18 +42,7 @@ struct ReplayContext {
     unpacked: PathBuf,
     /// The digest of the newest applied command; `None` before the first segment.
     last_command_digest: Option<Digest>,
-    /// The newest index at which the effects are known to be those of the hosts.
-    confirmed: Index,
-    unconfirmed: Option<UnconfirmedEntries>,
-}
-
-/// Entries that another engine applied on the hosts, and whose replay no recorded digest has confirmed.
-#[derive(Clone, Debug)]
-pub struct UnconfirmedEntries {
-    /// The engine of the newest one.
-    pub engine: String,
-    /// The index of the newest one that has effects.
-    pub last: Index,
+    confirmation: Confirmation,
 }
 
 /// Why a replay has ended early.
@@ -92,9 +81,8 @@ impl RollForward {
     pub fn open(compiler: &Compiler, folder: &Path, backup: BackupInfo) -> Result<Self, MachineFault> {
         let compiler = compiler.clone();
         let unpacked = folder.to_owned();
-        let confirmed = backup.index;
-        let progress =
-            ReplayContext { compiler, backup, unpacked, last_command_digest: None, confirmed, unconfirmed: None };
+        let confirmation = Confirmation::new(backup.index);
+        let progress = ReplayContext { compiler, backup, unpacked, last_command_digest: None, confirmation };
         Self::open_as(engine_name().to_owned(), folder.to_owned(), progress)
     }
 
@@ -144,18 +132,34 @@ impl RollForward {
         self.machine.reader.time_us()
     }
 
-    /// The newest index at which the effects are known to be those of the hosts: that of the backup, or of a
-    /// checkpoint.
+    /// The newest index at which the effects are known to be those of the hosts: that of the backup, of a checkpoint,
+    /// or of an entry with a recorded digest.
     #[must_use]
     pub fn confirmed(&self) -> Index {
-        self.progress.confirmed
+        self.progress.confirmation.confirmed()
     }
 
-    /// The applied entries of other engines after [`confirmed`](Self::confirmed); `None` if there are none with
-    /// effects.
+    /// The index up to which a later digest must still confirm the state: because another engine has applied entries
+    /// after [`confirmed`](Self::confirmed), or because one differs from its record. `None` if neither is so.
     #[must_use]
-    pub fn unconfirmed(&self) -> Option<&UnconfirmedEntries> {
-        self.progress.unconfirmed.as_ref()
+    pub fn in_doubt_through(&self) -> Option<Index> {
+        self.progress.confirmation.in_doubt_through()
+    }
+
+    /// What the user must be told if no later digest confirms entries of another engine.
+    #[must_use]
+    pub fn unconfirmed_warning(&self) -> Option<String> {
+        self.progress.confirmation.warning()
+    }
+
+    /// Checks that no entry differs from its record. [`Self::apply`] goes on after one that does, because a later
+    /// digest may show that the record was wrong.
+    ///
+    /// # Errors
+    ///
+    /// If one differs. Names the entry.
+    pub fn check_records(&self) -> Result<(), ReplayError> {
+        self.progress.confirmation.difference().map_or(Ok(()), |message| Err(self.progress.mismatch(message)))
     }
 
     /// Applies the new entries of a segment, up to and including `through`. Reports the index after each transaction.
@@ -176,7 +180,7 @@ impl RollForward {
             while !self.apply_until_halt(segment, entries).map_err(|why| self.progress.failure(why))? {
                 // The machine has halted. If it only needs another engine, it is opened again under that engine's name,
                 // and skips the entries that it has applied.
-                let engine = self.needed_engine().ok_or_else(|| self.halt_error())?;
+                let engine = self.needed_engine().ok_or_else(|| self.halt_error(segment))?;
                 let Self { machine, folder, progress, timeline } = self;
                 drop(machine);
                 self = Self {
@@ -224,20 +228,19 @@ impl RollForward {
         if self.timeline.is_some() {
             self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(sender.send(changes)))));
         }
-        let outcomes = self.machine.writer.apply(entries)?;
+        let ReplayedEntries { outcomes, comparisons } = self.machine.replay(segment, entries)?;
         if let Some(timeline) = &mut self.timeline {
             let applied = entries.iter().zip(&outcomes).filter(|(entry, _)| entry.index >= first);
             timeline.observe(applied, receiver.try_iter().flatten());
         }
         self.machine.writer.take_proposals();
-        if self.machine.engine() != engine_name()
-            && let Some(last) = segment.last_with_effects(first..=self.index())
-        {
-            self.progress.unconfirmed = Some(UnconfirmedEntries { engine: self.machine.engine().to_owned(), last });
+        let with_effects = (first..=self.index()).filter(|index| segment.has_effects_at(*index));
+        let confirmation = &mut self.progress.confirmation;
+        confirmation.note_entries(with_effects, self.machine.engine());
+        for comparison in comparisons {
+            confirmation.note_comparison(comparison);
         }
-        let confirmed = self.progress.confirmed.max(self.machine.reader.verified_index());
-        self.progress.confirmed = confirmed;
-        self.progress.unconfirmed.take_if(|entries| entries.last <= confirmed);
+        confirmation.note_checkpoint(self.machine.reader.verified_index());
         Ok(outcomes.len() == entries.len() && self.machine.writer.halted().is_none())
     }
 
@@ -251,13 +254,15 @@ impl RollForward {
     }
 
     /// The error for a machine that has halted for another reason than its engine.
-    fn halt_error(&self) -> ReplayError {
+    fn halt_error(&self, segment: &Segment) -> ReplayError {
         // The machine's own reason is not used here, because it tells the operator to remove the data of hosts.
         if self.machine.is_halted_by_checkpoint() {
             let index = self.index();
-            return self.progress.mismatch(&format!(
+            let checkpoint = segment.checkpoint_reported_at(index).unwrap_or(index);
+            let finding = format!(
                 "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its effects"
-            ));
+            );
+            return self.progress.mismatch(self.progress.confirmation.contradiction(checkpoint, &finding));
         }
         let next = self.index() + 1;
         let why = self.machine.halt_reason();
@@ -279,7 +284,8 @@ impl RollForward {
             return Ok(true);
         }
         let index = backup.index;
-        Err(self.progress.mismatch(&format!("the backup of index {index} has other effects than the replayed state")))
+        let finding = format!("the backup of index {index} has other effects than the replayed state");
+        Err(self.progress.mismatch(self.progress.confirmation.contradiction(index, &finding)))
     }
 
     /// Writes a backup of the state. Its index is at least `index`, as if entries without effects had followed.
@@ -299,24 +305,17 @@ impl RollForward {
 }
 
 impl ReplayContext {
+    /// The error for a replay that cannot go on. If an entry has differed before, the failure may follow from that, and
+    /// the user must not rely on the points between.
     fn failure(&self, why: MachineFault) -> ReplayError {
-        ReplayError { why, differs: false, confirmed: self.confirmed }
+        match self.confirmation.difference() {
+            Some(message) => self.mismatch(format!("{message}. The replay has ended later: {}", chain(&why))),
+            None => ReplayError { why, differs: false, confirmed: self.confirmation.confirmed() },
+        }
     }
 
-    /// The error for a recorded digest that contradicts the replay, with advice on what can still be restored.
-    fn mismatch(&self, finding: &str) -> ReplayError {
-        let confirmed = self.confirmed;
-        let mut why = format!(
-            "{finding}. Change nothing on the hosts. The replay is confirmed up to index {confirmed}: restore that or an earlier \
-             point, or one from the next backup on"
-        );
-        if let Some(UnconfirmedEntries { engine, .. }) = &self.unconfirmed {
-            why += &format!(
-                ". For the points between, try the program with the engine [{engine}], which applied these entries; this one \
-                 has [{}]",
-                engine_name()
-            );
-        }
-        ReplayError { why: MachineFault::new(why), differs: true, confirmed }
+    /// The error for a recorded digest that contradicts the replay.
+    fn mismatch(&self, message: String) -> ReplayError {
+        ReplayError { why: MachineFault::new(message), differs: true, confirmed: self.confirmation.confirmed() }
     }
 }

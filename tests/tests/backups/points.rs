@@ -256,11 +256,10 @@ async fn entries_are_replayed_across_changes_of_the_engine() -> Result<()> {
     let confirmed = files.restore(&new, sent[1], &["confirmed"]).await?;
     ensure!(confirmed.code == 0 && !confirmed.stderr.contains("warning"), "{confirmed:?}");
     ensure!(select(&new, "confirmed", "SELECT count(*) FROM messages").await? == "2");
-    // A single replica writes no checkpoints, so no digest is left.
+    // A single replica writes no checkpoints, so only the entries' own digests are left.
     remove(2)?;
-    let unconfirmed = files.restore(&new, sent[2], &["unconfirmed"]).await?;
-    let warning = format!("version three] applied the entries up to {}", sent[2]);
-    ensure!(unconfirmed.code == 0 && unconfirmed.stderr.contains(&warning), "{unconfirmed:?}");
-    ensure!(select(&new, "unconfirmed", "SELECT count(*) FROM messages").await? == "3");
+    let recorded = files.restore(&new, sent[2], &["recorded"]).await?;
+    ensure!(recorded.code == 0 && !recorded.stderr.contains("warning"), "{recorded:?}");
+    ensure!(select(&new, "recorded", "SELECT count(*) FROM messages").await? == "3");
     new.passed()
 }

@@ -19,6 +19,8 @@ use super::{
 };
 use crate::{
     core::{Core, Halt},
+    engine_rules::EngineRules,
+    outcomes::{files::OutcomeFolder, recorder::OutcomeRecorder},
     read::short::ShortReads,
     snapshots::restore::RestoreStep,
 };
@@ -26,6 +28,10 @@ use crate::{
 /// The writing half of a machine: applies entries. Owned by one thread.
 pub struct SqliteMachine {
     pub(super) core: Core,
+    /// The rules of the engine under whose name the machine is open. That is this program's engine, except when a
+    /// restore replays the archive of another one.
+    pub(super) rules: EngineRules,
+    pub(super) recorder: OutcomeRecorder,
     pub(super) reuse: ReuseTracker,
     /// The entry at which the last batch has stopped for lack of a module, and that module.
     pub(super) missing_module: Option<(Index, Digest)>,
@@ -40,7 +46,11 @@ pub struct SqliteMachine {
 
 impl SqliteMachine {
     pub(crate) fn new(core: Core, short_reads: Arc<Mutex<ShortReads>>) -> SqliteMachine {
+        // Copies and trials have no host, and nobody archives their entries.
+        let outcomes = core.options().host.is_some().then(|| OutcomeFolder::new(core.dir()));
         SqliteMachine {
+            rules: EngineRules::of(&core.options().engine),
+            recorder: OutcomeRecorder::new(outcomes),
             core,
             reuse: ReuseTracker::default(),
             missing_module: None,
@@ -54,6 +64,11 @@ impl SqliteMachine {
     /// The machine's state in this process, read-only.
     pub(crate) fn core(&self) -> &Core {
         &self.core
+    }
+
+    /// What makes the records of the applied entries.
+    pub(crate) fn recorder_mut(&mut self) -> &mut OutcomeRecorder {
+        &mut self.recorder
     }
 
     /// Starts or stops measuring calls: their cost, and the rows that they change.

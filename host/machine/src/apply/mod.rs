@@ -453,6 +453,7 @@ impl SqliteMachine {
         if let Some(end) = self.reuse.commit() {
             batch.propose_after_commit(Body::EndReuse(end));
         }
+        self.recorder.before_commit();
         let PostCommitActions {
             completed_modules: completed,
             removed_modules: removed,

@@ -63,7 +63,8 @@ impl Core {
         }
         let started_at = self.costs().begin();
         let statement = Statement { sql: &entry.sql, rows: entry.rows, values: &values };
-        let run = |database: &mut Database| statement.run(database, batch.meta(), &batch.limits());
+        let limits = self.enforced_limits(statement.limits(batch.meta(), batch.limits()));
+        let run = |database: &mut Database| statement.run(database, batch.meta(), &limits);
         let database = self.database_mut()?;
         let StatementResult { changed, sql_steps } =
             if entry.allows_orphans { database.without_foreign_keys(run)? } else { run(database) };

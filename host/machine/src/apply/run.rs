@@ -11,7 +11,7 @@ use telegraft_proto::{
     route,
 };
 use telegraft_raft::Entry;
-use telegraft_sqlite::{MemoryRule, SqlRules, fault};
+use telegraft_sqlite::fault;
 use telegraft_wasm::{GuestRequest, log_overflow};
 
 use super::{
@@ -23,7 +23,8 @@ use super::{
 use crate::{
     agree::chain::{self, hash_schema},
     core::{Core, batch::Batch},
-    options::{engine_name, is_estimating_engine, is_first_bounded_engine},
+    options::engine_name,
+    outcomes::record::OutcomeRecord,
     state::{
         calls::{inbox::StreamMark, results::UnhandledResult},
         first_attempts::{self, Admission},
@@ -95,6 +96,21 @@ impl SqliteMachine {
         decoded: &DecodedEntry,
         known_rejection: Option<&Rejection>,
     ) -> Result<EntryResult, MachineFault> {
+        let result = self.apply_command(batch, entry, decoded, known_rejection)?;
+        if let EntryResult::Done(_) = result {
+            self.recorder.end_entry(entry.index, &batch.meta().effects);
+        }
+        Ok(result)
+    }
+
+    /// Does the work of [`Self::apply_entry`], except for the entry's record.
+    fn apply_command(
+        &mut self,
+        batch: &mut Batch,
+        entry: &Entry,
+        decoded: &DecodedEntry,
+        known_rejection: Option<&Rejection>,
+    ) -> Result<EntryResult, MachineFault> {
         batch.begin_entry(entry.index);
         let command = match decoded {
             DecodedEntry::Nothing => {
@@ -130,7 +146,7 @@ impl SqliteMachine {
         }
         // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
         self.core.database_mut()?.ignore_pages(command.origin != 0);
-        self.core.use_rules_of_engine()?;
+        let archived_rejection = self.select_rules(batch)?;
         let work = self.core.begin_work(batch, command, body)?;
         let free_data_bytes = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(free_data_bytes).unwrap_or(i64::MAX));
@@ -138,13 +154,19 @@ impl SqliteMachine {
             self.core.database()?.effects().watch(watched.clone());
         }
         let outcome = match (known_rejection, &work) {
-            (Some(rejection), _) => Err(rejection.clone()),
             (None, EntryWork::Answered(outcome)) => outcome.clone(),
-            _ if command.skipped => Err(self.core.skip(batch, body)?),
-            _ => match self.run_in_savepoint(batch, command, body, &work)? {
-                EntryResult::Done(outcome) => outcome,
-                aborted => return Ok(aborted),
-            },
+            (None, _) if command.skipped => Err(self.core.skip(batch, body)?),
+            _ => {
+                let outcome = match known_rejection.cloned().or(archived_rejection) {
+                    Some(rejection) => Err(rejection),
+                    None => match self.run_in_savepoint(batch, command, body, &work)? {
+                        EntryResult::Done(outcome) => outcome,
+                        aborted => return Ok(aborted),
+                    },
+                };
+                self.recorder.note_run(&outcome);
+                outcome
+            }
         };
         let outcome = self.core.end_work(batch, body, work, outcome)?;
         // Checkpoints and reports compare the effect digest, and are not part of it.
@@ -160,6 +182,27 @@ impl SqliteMachine {
             self.core.remember_answer(batch, request, &outcome)?;
         }
         Ok(EntryResult::Done(outcome))
+    }
+
+    /// Sets the rules and the limits under which the open entry runs. If it follows an archived record that has a
+    /// rejection, returns that, and the entry must not run.
+    fn select_rules(&mut self, batch: &mut Batch) -> Result<Option<Rejection>, MachineFault> {
+        let record = self.record_to_follow(batch);
+        let has_record = record.is_some();
+        let rejection = record.and_then(OutcomeRecord::rejection);
+        let rules = if has_record { self.rules.sql_without_bounds() } else { self.rules.sql };
+        self.core.database_mut()?.set_rules(rules);
+        self.core.set_headroom(batch, has_record);
+        Ok(rejection)
+    }
+
+    /// The archived record that decides whether a limit rejects the open entry. This program's own engine follows none:
+    /// it computes the right outcome even if the archiving replica had a wrong one. Without a module, the machine does
+    /// not know which engine has applied the entry.
+    fn record_to_follow(&self, batch: &Batch) -> Option<&OutcomeRecord> {
+        let record = self.recorder.archived(batch.meta().applied)?;
+        let is_own_engine = batch.active().is_some() && self.core.options().engine == engine_name();
+        (!is_own_engine).then_some(record)
     }
 
     /// Runs an entry in a savepoint. If it succeeds, the savepoint is released, and the entry's events and calls are
@@ -319,32 +362,6 @@ fn log_refused_outputs(ended: &CallAbort) {
 }
 
 impl Core {
-    /// Selects the SQL rules of the engine under whose name the machine is open. That is this program's engine, except
-    /// when a restore replays the archive of an earlier one: the replay must allow and reject exactly what that engine
-    /// did.
-    fn use_rules_of_engine(&mut self) -> Result<(), MachineFault> {
-        let engine = &self.options().engine;
-        let is_first_bounded = is_first_bounded_engine(engine);
-        let is_estimating = is_estimating_engine(engine);
-        let is_current = engine == engine_name();
-        let memory = if is_current {
-            MemoryRule::Measured
-        } else if is_estimating {
-            MemoryRule::Estimated
-        } else if is_first_bounded {
-            MemoryRule::WithoutPrograms
-        } else {
-            MemoryRule::Unbounded
-        };
-        self.database_mut()?.set_rules(SqlRules {
-            memory,
-            has_first_text_rules: is_first_bounded,
-            has_file_list: is_current,
-            limits_rows_with_computed_keys: !is_current,
-        });
-        Ok(())
-    }
-
     /// Why a write that carries the time of its first attempt must not be applied; `None` if it may be.
     fn late_retry_refusal(&mut self, batch: &Batch, command: &Command) -> Result<Option<Cause>, MachineFault> {
         if command.first_attempt_ms == 0 {

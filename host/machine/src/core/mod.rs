@@ -36,7 +36,7 @@ use crate::{
         connections::Connections,
         fence, history,
         keeper::{PinGuard, StateKeeper},
-        limits::Limits,
+        limits::{Limits, with_headroom},
         live::events::{EntryEvents, EventRange},
         module_needs::ModuleNeeds,
         published::{CallChange, PublishedState},
@@ -60,6 +60,8 @@ pub(crate) struct Core {
     costs: Costs,
     /// Whether the effect digest is left out. Only in benchmarks.
     skips_effect_digest: bool,
+    /// Whether the open entry's calls get [more than the machine's limits](with_headroom). Only in replays.
+    has_headroom: bool,
     published: Arc<PublishedState>,
     /// The connections of readers.
     connections: Arc<Connections>,
@@ -168,6 +170,7 @@ impl Core {
             notifications: PendingNotifications::default(),
             costs: Costs::default(),
             skips_effect_digest: false,
+            has_headroom: false,
             published,
             connections,
             fault: None,
@@ -533,6 +536,19 @@ impl Core {
             conn.set_db_config(config, on)
         };
         set().map(drop).map_err(|e| fault("cannot switch foreign keys", e))
+    }
+
+    /// Sets whether the next calls get headroom above the machine's limits.
+    pub(crate) fn set_headroom(&mut self, batch: &mut Batch, has_headroom: bool) {
+        if mem::replace(&mut self.has_headroom, has_headroom) != has_headroom {
+            // An instance keeps the limits with which it was made.
+            batch.discard_instance();
+        }
+    }
+
+    /// The limits that are enforced on a call of the open entry, whose own are `limits`.
+    pub(crate) fn enforced_limits(&self, limits: Limits) -> Limits {
+        if self.has_headroom { with_headroom(limits) } else { limits }
     }
 
     /// Undoes the open entry and ends its savepoint. Returns false if SQLite has rolled back the whole transaction.

@@ -12,9 +12,12 @@
 //! | a part for each | the entry's command; empty if it has none for the machine |
 //! | 4 | number of modules |
 //! | a part for each | the module |
-//! | 4 | only in format 2: number of further modules, which are files of their own in `backups.folder` |
+//! | 4 | from format 2 on: number of further modules, which are files of their own in `backups.folder` |
 //! | a part for each | the module's SHA-256 |
+//! | a record for each entry | only in format 3: its [outcome](crate::outcomes::record), or that the host had none |
 //! | 32 | SHA-256 of everything before |
+//!
+//! A segment has the lowest format that can hold it. Hosts write format 3 from feature level 14 on.
 
 use std::{
     io::{self, Read},
@@ -27,12 +30,17 @@ use telegraft_ports::{Digest, MachineFault};
 use telegraft_proto::internal::{Command, ModuleChunk, command::Body};
 use telegraft_raft::{Entry, EntryKind, Index, Storage, StorageError};
 
-use crate::state::limits::MODULE_BYTES_MAX;
+use crate::{
+    outcomes::{files::OutcomeFolder, record::OutcomeRecord},
+    read::reader::MachineReader,
+    state::limits::MODULE_BYTES_MAX,
+};
 
 const MAGIC: &[u8; 8] = b"TGLOGSEG";
-/// The versions of this format. Earlier releases can read a segment that has all of its modules.
+/// The versions of this format.
 const FORMAT: u32 = 1;
 const SHARED_FORMAT: u32 = 2;
+const RECORDED_FORMAT: u32 = 3;
 /// Size at which a segment gets no further entry, in bytes. It is held in memory.
 const FULL_BYTES: u64 = 8 << 20;
 /// Maximum size of a file, in bytes: the last entry may bring the largest module, and no write is as large.
@@ -46,6 +54,8 @@ pub struct Segment {
     first: Index,
     previous: Option<Digest>,
     commands: Vec<Bytes>,
+    /// One for each command; `None` where the archiving host had no record.
+    records: Vec<Option<OutcomeRecord>>,
     modules: Vec<Bytes>,
     /// The modules that it only names.
     shared: Vec<Digest>,
@@ -61,16 +71,25 @@ pub enum BadSegment {
     #[error("it is damaged or incomplete")]
     Damaged,
     /// It was made by a later version.
-    #[error("it has format {0}, and this version reads formats up to {SHARED_FORMAT}: use the version that made it")]
+    #[error("it has format {0}, and this version reads formats up to {RECORDED_FORMAT}: use the version that made it")]
     Later(u32),
     /// It has entries of another log.
     #[error("it belongs to another machine")]
     Foreign,
 }
 
+impl MachineReader {
+    /// The folder in which this host records the outcomes of the machine's entries, for their segments.
+    #[must_use]
+    pub fn outcomes(&self) -> OutcomeFolder {
+        OutcomeFolder::new(self.connections().keeper().dir())
+    }
+}
+
 impl Segment {
     /// The first of the `wanted` entries of a log, which must be committed: as many as fit. `module` returns the bytes
-    /// of a module that an entry adds from the cluster's directory, or `None` if they are not needed.
+    /// of a module that an entry adds from the cluster's directory, or `None` if they are not needed. With `outcomes`,
+    /// the entries get their records from there.
     ///
     /// # Errors
     ///
@@ -78,6 +97,7 @@ impl Segment {
     pub fn of_log(
         log: &dyn Storage,
         wanted: RangeInclusive<Index>,
+        outcomes: Option<&OutcomeFolder>,
         module: impl Fn(&Digest) -> Result<Option<Vec<u8>>, MachineFault>,
     ) -> Result<Self, MachineFault> {
         let (first, last) = wanted.into_inner();
@@ -91,7 +111,16 @@ impl Segment {
             None
         };
         let previous = previous.map(|entry| Digest::of(&command_of(entry)));
-        let mut segment = Self { first, previous, commands: Vec::new(), modules: Vec::new(), shared: Vec::new() };
+        let mut segment = Self {
+            first,
+            previous,
+            commands: Vec::new(),
+            records: Vec::new(),
+            modules: Vec::new(),
+            shared: Vec::new(),
+        };
+        let last = first + entries.len() as u64 - 1;
+        let mut records = outcomes.map(|folder| folder.read(first..=last)).unwrap_or_default().into_iter();
         let mut bytes = 0;
         for entry in entries {
             let command = command_of(entry);
@@ -102,8 +131,10 @@ impl Segment {
                 bytes += module.len();
                 segment.modules.push(module.into());
             }
-            bytes += command.len();
+            let record = records.next().flatten();
+            bytes += command.len() + record.as_ref().map_or(0, OutcomeRecord::rejection_bytes);
             segment.commands.push(command);
+            segment.records.push(record);
             if bytes as u64 >= FULL_BYTES {
                 break;
             }
@@ -127,7 +158,7 @@ impl Segment {
         }
         let mut rest = bytes.slice_ref(after_magic);
         let format = match rest.try_get_u32() {
-            Ok(format @ (FORMAT | SHARED_FORMAT)) => format,
+            Ok(format @ FORMAT..=RECORDED_FORMAT) => format,
             Ok(later) => return Err(BadSegment::Later(later)),
             Err(_) => return Err(BadSegment::Damaged),
         };
@@ -144,16 +175,24 @@ impl Segment {
         let previous = if previous.is_empty() { None } else { Some(Digest::try_from(&*previous).ok()?) };
         let commands = take_parts(&mut rest)?;
         let modules = take_parts(&mut rest)?;
-        let shared = if format == SHARED_FORMAT { take_parts(&mut rest)? } else { Vec::new() };
+        let shared = if format >= SHARED_FORMAT { take_parts(&mut rest)? } else { Vec::new() };
         let shared = shared.iter().map(|digest| Digest::try_from(&**digest).ok()).collect::<Option<_>>()?;
-        (!commands.is_empty() && rest.is_empty()).then_some(Self { first, previous, commands, modules, shared })
+        let mut records = vec![None; commands.len()];
+        if format == RECORDED_FORMAT {
+            for record in &mut records {
+                *record = OutcomeRecord::decode(&mut rest).ok()?;
+            }
+        }
+        let is_complete = !commands.is_empty() && rest.is_empty();
+        is_complete.then_some(Self { first, previous, commands, records, modules, shared })
     }
 
     /// The segment's file. `origin` names the log.
     #[must_use]
     pub fn encode(&self, origin: &str) -> Vec<u8> {
+        let format = self.format();
         let mut file = MAGIC.to_vec();
-        file.put_u32(if self.shared.is_empty() { FORMAT } else { SHARED_FORMAT });
+        file.put_u32(format);
         put_part(&mut file, origin.as_bytes());
         file.put_u64(self.first);
         put_part(&mut file, self.previous.as_ref().map_or(&[], |digest| &digest.0));
@@ -161,12 +200,26 @@ impl Segment {
             file.put_u32(parts.len() as u32);
             parts.iter().for_each(|part| put_part(&mut file, part));
         }
-        if !self.shared.is_empty() {
+        if format >= SHARED_FORMAT {
             file.put_u32(self.shared.len() as u32);
             self.shared.iter().for_each(|digest| put_part(&mut file, &digest.0));
         }
+        if format == RECORDED_FORMAT {
+            self.records.iter().for_each(|record| OutcomeRecord::encode(record.as_ref(), &mut file));
+        }
         file.extend(Digest::of(&file).0);
         file
+    }
+
+    /// The lowest format that can hold it, so that as many releases as possible can read it.
+    fn format(&self) -> u32 {
+        if self.records.iter().any(Option::is_some) {
+            RECORDED_FORMAT
+        } else if self.shared.is_empty() {
+            FORMAT
+        } else {
+            SHARED_FORMAT
+        }
     }
 
     /// Adds the entries and modules of the `next` segment. Returns that one instead if it does not continue this one, or
@@ -181,14 +234,17 @@ impl Segment {
             return Some(next);
         }
         self.commands.append(&mut next.commands);
+        self.records.append(&mut next.records);
         self.modules.append(&mut next.modules);
         self.shared.append(&mut next.shared);
         None
     }
 
-    /// The size of its commands and modules.
+    /// The size of its commands, modules and recorded rejections.
     fn content_bytes(&self) -> u64 {
-        self.commands.iter().chain(&self.modules).map(|part| part.len() as u64).sum()
+        let parts = self.commands.iter().chain(&self.modules).map(Bytes::len);
+        let rejections = self.records.iter().flatten().map(OutcomeRecord::rejection_bytes);
+        parts.chain(rejections).sum::<usize>() as u64
     }
 
     /// Takes out the modules for which `is_shared` is true, and only names them from now on.
@@ -245,14 +301,29 @@ impl Segment {
         }
     }
 
-    /// The newest of these entries that may change the effect digest.
+    /// Whether it has this entry, and the entry may change the effect digest.
     #[must_use]
-    pub fn last_with_effects(&self, among: RangeInclusive<Index>) -> Option<Index> {
-        among.rev().find(|index| {
-            let command = index.checked_sub(self.first).and_then(|at| self.commands.get(at as usize));
-            let body = command.and_then(|command| decode_command(command).body);
-            !matches!(body, None | Some(Body::Checkpoint(_) | Body::DigestReport(_)))
-        })
+    pub fn has_effects_at(&self, index: Index) -> bool {
+        !matches!(self.body_at(index), None | Some(Body::Checkpoint(_) | Body::DigestReport(_)))
+    }
+
+    /// The checkpoint whose digest this entry reports; `None` if it is no report.
+    #[must_use]
+    pub fn checkpoint_reported_at(&self, index: Index) -> Option<Index> {
+        match self.body_at(index)? {
+            Body::DigestReport(report) => Some(report.index),
+            _ => None,
+        }
+    }
+
+    /// What the archiving host has found for an entry; `None` if it had no record of it.
+    #[must_use]
+    pub fn record_at(&self, index: Index) -> Option<&OutcomeRecord> {
+        self.records.get(index.checked_sub(self.first)? as usize)?.as_ref()
+    }
+
+    fn body_at(&self, index: Index) -> Option<Body> {
+        decode_command(self.commands.get(index.checked_sub(self.first)? as usize)?).body
     }
 
     /// The entries, for a machine, to which terms mean nothing.
@@ -310,6 +381,12 @@ mod tests {
             first: 7,
             previous: Some(Digest::of(b"six")),
             commands: [10, 0, 30, 20].map(command).into(),
+            records: vec![
+                None,
+                Some(OutcomeRecord::new(&[8; 32], Bytes::new())),
+                Some(OutcomeRecord::new(&[9; 32], Bytes::from_static(b"cause"))),
+                None,
+            ],
             modules: vec![Bytes::from_static(b"wasm")],
             shared: vec![Digest::of(b"another")],
         }
@@ -328,7 +405,7 @@ mod tests {
                 assert!(matches!(Segment::read(&*damaged, "a.2"), Err(BadSegment::Damaged)), "{at}");
             }
         }
-        assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x03"), "a.2"), Err(BadSegment::Later(3))));
+        assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x04"), "a.2"), Err(BadSegment::Later(4))));
     }
 
     #[test]
@@ -341,7 +418,12 @@ mod tests {
         assert!(joined.append(Segment { first: 11, previous, commands: large, ..segment() }).is_some());
         assert_eq!(joined, segment());
         assert!(joined.append(Segment { first: 11, previous, ..segment() }).is_none());
-        assert_eq!(Segment::read(&*joined.encode("a.2"), "a.2").unwrap().indexes(), 7..=14);
+        let joined = Segment::read(&*joined.encode("a.2"), "a.2").unwrap();
+        assert_eq!(joined.indexes(), 7..=14);
+        assert_eq!(
+            joined.indexes().filter(|index| joined.record_at(*index).is_some()).collect::<Vec<_>>(),
+            [8, 9, 12, 13]
+        );
     }
 
     #[test]
@@ -351,7 +433,7 @@ mod tests {
         let entries = [Entry { term: 1, index: 1, kind: EntryKind::Normal, data }];
         let mut log = MemStorage::new();
         log.append(&entries).unwrap();
-        let file = Segment::of_log(&log, 1..=1, |_| Ok(None)).unwrap().encode("a.2");
+        let file = Segment::of_log(&log, 1..=1, None, |_| Ok(None)).unwrap().encode("a.2");
         assert_eq!(Segment::read(&*file, "a.2").unwrap().entries().collect::<Vec<_>>(), entries);
     }
 

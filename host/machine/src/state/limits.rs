@@ -6,6 +6,21 @@ pub(crate) use telegraft_ports::limits::{Limits, MIGRATION_UNIT_BYTES, MODULE_BY
 
 use super::{detail::Part, schema::host_sql};
 
+/// How many times its limits a replayed entry gets that its own engine has not rejected. Two engines differ by far
+/// less, and a replay that has gone astray must still end.
+const HEADROOM_FACTOR: u64 = 4;
+
+/// The limits for a replayed entry that its own engine has not rejected. Those that count bytes of data or rows stay,
+/// because all engines count these alike.
+pub(crate) fn with_headroom(limits: Limits) -> Limits {
+    Limits {
+        fuel: limits.fuel.saturating_mul(HEADROOM_FACTOR),
+        sql_steps: limits.sql_steps.saturating_mul(HEADROOM_FACTOR),
+        memory_bytes: limits.memory_bytes.saturating_mul(HEADROOM_FACTOR).min(Limits::MAX.memory_bytes),
+        ..limits
+    }
+}
+
 /// The names and values of all fields, in their order.
 pub(crate) fn named_values(limits: &Limits) -> [(&'static str, Part); 9] {
     let Limits {

@@ -71,7 +71,8 @@ fn run_uncommitted(
     effects.sample(tables.into(), ROWS_SHOWN_MAX);
     effects.count_tables(true);
     let started_at = Instant::now();
-    let changed = match (Statement { sql: text, rows: 1, values: &[] }).run(database, meta, &limits).changed {
+    let statement = Statement { sql: text, rows: 1, values: &[] };
+    let changed = match statement.run(database, meta, &statement.limits(meta, limits)).changed {
         Ok(changed) => changed,
         Err(ended) => return ended.into_rejection().map(Err),
     };

@@ -53,7 +53,7 @@ pub use self::{
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
     live_check::{LiveCheck, StaleRead},
     missing_migration_cache::MissingMigrationCache,
-    offline::OfflineMachine,
+    offline::{OfflineMachine, ReplayedEntries},
     past::ENTRIES_PER_TRANSACTION,
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},

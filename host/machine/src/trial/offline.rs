@@ -5,8 +5,8 @@
 
 use std::path::Path;
 
-use telegraft_ports::{Digest, MachineFault};
-use telegraft_raft::Index;
+use telegraft_ports::{Digest, Machine as _, MachineFault, Outcome};
+use telegraft_raft::{Entry, Index};
 use telegraft_sqlite::fault;
 use telegraft_states::{FileImage, IoThrottle};
 use telegraft_wasm::Compiler;
@@ -16,8 +16,9 @@ use crate::{
     agree::checkpoints,
     apply::machine::SqliteMachine,
     options::MachineOptions,
+    outcomes::recorder::RecordComparison,
     read::reader::MachineReader,
-    snapshots::images::MachineImages,
+    snapshots::{images::MachineImages, segment::Segment},
     state::{calls::ledger::LedgerSnapshot, kept_files, schema::DATABASE_FILE},
 };
 
@@ -29,6 +30,14 @@ pub struct OfflineMachine {
     pub reader: MachineReader,
 }
 
+/// What a machine has found for the entries of a segment.
+pub struct ReplayedEntries {
+    /// The outcome of each entry, until the machine has halted.
+    pub outcomes: Vec<Outcome>,
+    /// The comparisons with the segment's records, for the entries that were applied now and have one.
+    pub comparisons: Vec<RecordComparison>,
+}
+
 impl OfflineMachine {
     /// Opens the machine whose database is in `folder`.
     ///
@@ -38,6 +47,18 @@ impl OfflineMachine {
     pub fn open(compiler: &Compiler, folder: &Path, options: MachineOptions) -> Result<Self, MachineFault> {
         let (writer, reader) = open_unsynced(compiler, folder, options)?;
         Ok(Self { writer, reader })
+    }
+
+    /// Applies some of a segment's `entries`, and follows its [records](crate::outcomes).
+    ///
+    /// # Errors
+    ///
+    /// If the machine fails.
+    pub fn replay(&mut self, segment: &Segment, entries: &[Entry]) -> Result<ReplayedEntries, MachineFault> {
+        let records = entries.iter().filter_map(|entry| Some((entry.index, segment.record_at(entry.index)?.clone())));
+        self.writer.recorder_mut().begin_replay(records.collect());
+        let outcomes = self.writer.apply(entries)?;
+        Ok(ReplayedEntries { outcomes, comparisons: self.writer.recorder_mut().end_replay() })
     }
 
     /// The name of the engine under which the machine was opened, which need not be this program's.

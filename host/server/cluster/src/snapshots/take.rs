@@ -164,9 +164,14 @@ impl SnapshotTaker {
     /// Removes all but the `kept` newest snapshots, and the log's entries before them.
     async fn compact(&self, machine: &Machine, kept: usize) -> Result<(), MachineFault> {
         let group = machine.group.clone();
-        let Some(through) = in_folder(machine, move |folder| keep_newest(folder, &group, kept)).await? else {
-            return Ok(());
+        let outcomes = machine.reader.outcomes();
+        let log_first_index = machine.log.first_index();
+        let remove_files = move |folder: &SnapshotFolder| {
+            // This compaction may wait for the archive, so only the outcomes of entries that are gone already are removed.
+            outcomes.remove_before(log_first_index);
+            keep_newest(folder, &group, kept)
         };
+        let Some(through) = in_folder(machine, remove_files).await? else { return Ok(()) };
         let group = &machine.group;
         // After a power loss, the machine may need the entries that it has applied since it was last made durable. A
         // busy one is far enough already, and its writes do not have to wait for a sync.

@@ -11,7 +11,7 @@ use std::{
 use anyhow::bail;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use telegraft_directory::ModuleFiles;
+use telegraft_directory::{ClusterFeature, ModuleFiles};
 use telegraft_machine::{
     BackupInfo, BackupLabel, IoThrottle, MachineImages, Segment, back_up, back_up_images, read_backup,
     trial::TrialFolder,
@@ -249,7 +249,11 @@ pub fn segment_of(
     let exists = |digest: &Digest| {
         machine.reader.module_digests().contains(digest) || machine.host.directory.current().has_module(digest)
     };
-    Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())
+    let has_outcomes = machine.host.directory.current().supports(ClusterFeature::ArchivedOutcomes);
+    let outcomes = has_outcomes.then(|| machine.reader.outcomes());
+    Segment::of_log(&*machine.log, wanted, outcomes.as_ref(), |digest| {
+        exists(digest).then(|| files.bytes(digest)).transpose()
+    })
 }
 
 /// Asks another host for a backup.

@@ -36,7 +36,7 @@ use telegraft_wasm::Compiler;
 
 use super::{
     choice::{init_command, restore_command},
-    failures::{escape_line, restore_failure, unusable_backup_failure},
+    failures::{escape_line, restore_failure, unusable_backup_failure, warn},
     moment, projects,
     records::{NO_RECORDS_NOTE, RecordsReport, describe_counts},
     restore_machine::{
@@ -461,10 +461,12 @@ impl RestoreSteps<'_> {
                             folder.path(),
                             false,
                         )
-                        .await;
-                        (content, _) = write_backup(state.map_err(|why| unusable_backup_failure(&why))?, &folder, 0)
-                            .await
-                            .map_err(restore_failure)?;
+                        .await
+                        .map_err(|why| unusable_backup_failure(&why))?;
+                        if let Some(warning) = state.unconfirmed_warning() {
+                            warn(&warning);
+                        }
+                        (content, _) = write_backup(state, &folder, 0).await.map_err(restore_failure)?;
                     }
                     restore_backup(connection, content, wanted, replace, force).await.map(at_planned_index)
                 }
