@@ -3,11 +3,11 @@
 use std::{fs, process::Command};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 use telegraft_tests::{
     client::HostClient,
     cluster::Cluster,
-    command::at,
+    command::{at, telegraft},
     polling::{PATIENCE, until},
 };
 
@@ -105,6 +105,8 @@ async fn the_move_repairs_indexes_and_is_replayed_from_the_archive() -> Result<(
     wait_for_engine(&cluster).await?;
     let host = cluster.client(1)?;
     check_repaired(&release, host).await?;
+    // Duplicates must not stop a script that upgrades only a healthy cluster.
+    ask(host, "duplicates", &["status"]).await?;
 
     // The rebuilt index leads to row 1, and the old one to row 3.
     let deleted = write(host, "duplicates", "DELETE FROM accounts WHERE email = 'ada@example.test'").await?;
@@ -118,5 +120,30 @@ async fn the_move_repairs_indexes_and_is_replayed_from_the_archive() -> Result<(
     for machine in ["duplicates", "replayed"] {
         ensure!(ids(host, machine, "SELECT id FROM accounts WHERE email = 'ada@example.test'").await? == [3]);
     }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_verify_names_the_indexes_that_a_restore_repairs() -> Result<()> {
+    let release = recording()?;
+    let backup = release.path("silent.tar");
+    let verified = telegraft(&["backup", "verify", &backup]).await?;
+    ensure!(verified.code == 0 && verified.stderr.contains("A restore rebuilds them"), "{verified:?}");
+    let reports = telegraft(&["--json", "backup", "verify", &backup]).await?.json()?["indexes"].take();
+    let differing = |machine: &str| {
+        let report = reports.as_array().into_iter().flatten().find(|report| report["machine"] == machine);
+        report.map(|report| report["differing"].clone())
+    };
+    ensure!(differing("duplicates") == Some(json!(["accounts_email"])), "{reports}");
+    ensure!(differing("expressions") != Some(json!([])) && differing("sound") == Some(json!([])), "{reports}");
+
+    let cluster = release.start_from_backup("silent").await?;
+    let host = cluster.client(1)?;
+    check_repaired(&release, host).await?;
+    let repaired = release.path("repaired.tar");
+    ask(host, "duplicates", &["backup", &repaired]).await?;
+    let verified = telegraft(&["backup", "verify", &repaired]).await?;
+    ensure!(verified.code == 0 && verified.stderr.contains("have duplicate keys: accounts_email"), "{verified:?}");
+    ensure!(!verified.stderr.contains("differ"), "{verified:?}");
     cluster.passed()
 }

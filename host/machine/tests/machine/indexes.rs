@@ -5,7 +5,8 @@ use std::path::Path;
 
 use rusqlite::config::DbConfig;
 use telegraft_machine::{
-    BackupLabel, Failpoint, MachineOptions, back_up, bootstrap_from_backup, compare_indexes_in_folder, read_backup,
+    BackupLabel, Failpoint, MachineOptions, SnapshotFolder, back_up, bootstrap_from_backup, compare_indexes_in_folder,
+    read_backup,
 };
 use telegraft_ports::{Digest, Machine, WaitReason};
 use telegraft_proto::internal::{Activate, RepairIndexes, Rollback, SetEngine, command::Body, rollback::Way};
@@ -297,4 +298,27 @@ fn an_entry_that_fails_with_sound_files_halts_the_machine_after_the_entries_befo
     let mut skipped = entry(failing, command(failing, exec("INSERT INTO t(v) VALUES ('boom')")));
     telegraft_machine::mark_skipped(&mut skipped);
     assert!(rig.machine.apply(&[skipped]).unwrap()[0].is_err());
+}
+
+#[test]
+fn data_that_rebuilds_have_set_aside_is_taken_back_with_its_kept_state() {
+    let folder = tempfile::tempdir().unwrap();
+    let snapshots = SnapshotFolder::new(folder.path());
+    let mut rig = Rig::at(folder.path());
+    rig.install(&PROBE.build(), false);
+    rig.install(&Probe { schema: 2, ..PROBE }.build(), false);
+    let snapshot = snapshots.take(&rig.reader, 0).unwrap().unwrap();
+    snapshots.complete(&snapshot).unwrap();
+    let first_index = snapshot.index + 1;
+    rig.one(exec("INSERT INTO t VALUES (1, 'after the snapshot')")).unwrap();
+    drop(rig);
+    for trusted in [u64::MAX, 0] {
+        snapshots.set_data_aside(trusted).unwrap();
+        snapshots.rebuild(first_index).unwrap();
+        assert_eq!(Rig::at(folder.path()).machine.applied_index(), trusted.min(first_index - 1));
+    }
+    snapshots.take_back_data(first_index).unwrap();
+    let rig = Rig::at(folder.path());
+    assert_eq!(rig.text("SELECT v FROM t"), "after the snapshot");
+    assert!(!rig.reader.lacks_kept_state().unwrap() && snapshots.can_rebuild(None, first_index).unwrap());
 }
