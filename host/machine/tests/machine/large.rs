@@ -191,7 +191,7 @@ fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests()
         "DELETE FROM hidden WHERE oid % 4",
         "DELETE FROM sqlite_sequence",
         "CREATE TABLE dbstat(a)",
-        "ALTER TABLE wide ADD COLUMN checked INT DEFAULT 1",
+        "ALTER TABLE wide ADD COLUMN checked INT DEFAULT 1 CHECK (checked > 0)",
         "CREATE TABLE counted(id INTEGER PRIMARY KEY AUTOINCREMENT)",
         "DROP INDEX one",
         "ALTER TABLE keyless RENAME COLUMN a TO z",
@@ -199,7 +199,7 @@ fn a_shrunk_replica_and_an_unshrunk_one_keep_equal_results_charges_and_digests()
     ]);
     twins.assert_equal_states();
     let [shrunk, other] = twins.0.each_mut().map(|logged| {
-        logged.one(call("exec", "ALTER TABLE wide ADD COLUMN at_level_9 INT")).unwrap();
+        logged.one(call("exec", "ALTER TABLE wide ADD COLUMN at_level_9 INT CHECK (at_level_9 > 0)")).unwrap();
         logged.rig.machine.take_costs()[0].1.sql_steps
     });
     assert!(shrunk < other, "the entries of older hosts are still charged for pages");
