@@ -225,7 +225,7 @@ mod tests {
         let limits = InstanceLimits { memory_bytes: u64::MAX, ..InstanceLimits::DEFAULT };
         let mut store = Store::new(&Engine::default(), GuestState::new(limits, Arc::from("a 1")));
         store.limiter(|state| state);
-        let memory = Memory::new(&mut store, MemoryType::new(1, None)).unwrap();
+        let memory = Memory::new(&mut store, MemoryType::new(1, None).unwrap()).unwrap();
         assert!(memory.grow(&mut store, 1 << 16).is_err());
         assert!(store.data().call.refused_growth && store.data().call.ended.is_none());
     }
