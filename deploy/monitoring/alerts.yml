@@ -552,6 +552,16 @@ groups:
           description: "Check the clocks of all hosts."
           runbook: "docs/operating/resources.md#clocks"
 
+      - alert: TelegraftDuplicateKeys
+        expr: max by (job) (telegraft_condition{kind="duplicate_keys"}) > 0
+        labels:
+          severity: warning
+          kind: duplicate_keys
+        annotations:
+          summary: "Several rows of a machine have the same key in a UNIQUE index."
+          description: "Find the rows with `telegraft sql`, and delete or change all but one of each key."
+          runbook: "docs/operating/repair/indexes.md"
+
       - alert: TelegraftDatabaseNearLimit
         expr: max by (job) (telegraft_condition{kind="database_near_limit"}) > 0 unless on (job) ALERTS{alertname="TelegraftDatabaseNearLimit",kind=""}
         for: 5m
