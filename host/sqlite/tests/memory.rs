@@ -309,9 +309,7 @@ fn the_peak_of_an_admitted_write_is_within_its_bound() {
         let (_folder, mut writer) = create_database(&format!(
             "PRAGMA synchronous = OFF; {TABLES}; UPDATE t SET x = json_quote(substr(x, 1, {bytes})); {schema}"
         ));
-        let mut run = |bound| {
-            if shape == 8 { try_write(&mut writer, bound, &sql) } else { try_write(&mut writer, bound, &sql) }
-        };
+        let mut run = |bound| try_write(&mut writer, bound, &sql);
         let (_, compiling) = with_peak(|| run(0));
         let (ended, peak) = with_peak(|| run(u32::MAX));
         prop_assert!(ended.is_ok() && peak > 0, "{ended:?}");
