@@ -40,16 +40,9 @@ const EMPTY_COMPONENT: &[u8] = &[0x00, b'a', b's', b'm', 0x0d, 0x00, 0x01, 0x00]
 /// The header of an empty core module, which is not a component.
 const CORE_MODULE: &[u8] = &[0x00, b'a', b's', b'm', 0x01, 0x00, 0x00, 0x00];
 
-/// A component that imports an instance that no host provides, written by hand: a type section with
-/// one empty instance type, and an import section that names it.
+/// A component that imports a function from an interface that no host provides.
 fn component_with_a_foreign_import(name: &str) -> Vec<u8> {
-    let mut bytes = EMPTY_COMPONENT.to_vec();
-    bytes.extend([0x07, 0x03, 0x01, 0x42, 0x00]);
-    let length = u8::try_from(name.len()).expect("a short name");
-    bytes.extend([0x0a, length + 5, 0x01, 0x00, length]);
-    bytes.extend(name.bytes());
-    bytes.extend([0x05, 0x00]);
-    bytes
+    wat::parse_str(format!(r#"(component (import "{name}" (instance (export "open" (func)))))"#)).expect("a component")
 }
 
 async fn modules_of(host: &HostClient) -> Result<Vec<ModuleInfo>> {

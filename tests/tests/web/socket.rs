@@ -156,7 +156,7 @@ async fn a_socket_carries_calls_and_live_reads_of_allowed_pages() -> Result<()> 
     ensure!(head.starts_with("HTTP/1.1 400"), "{head}");
 
     let (mut socket, _) = Socket::open(host, "Origin: http://app.example\r\n").await?;
-    ensure!(socket.call(1, Call::post(RUN, JSON, vec![b' '; 20 << 20])).await?.status == 400);
+    ensure!(socket.call(1, Call::post(RUN, JSON, vec![b' '; 20 << 20])).await?.status == 429);
     for (id, path) in (2..).zip(["/socket", "/telegraft.internal.v1.Peer/Raft"]) {
         ensure!(socket.call(id, Call::post(path, JSON, "{}")).await?.status >= 400);
     }
