@@ -44,12 +44,28 @@ test("a user is a member from accepting an invitation until being removed", () =
   assert.deepEqual(roster.read("ListPeople", { team }).invited, ["Ülo@example.test"]);
 });
 
+test("a restored team admits only those whom the roster still has", () => {
+  const { network, roster, team, machine } = adasTeam();
+  // The backup has grace, who was removed since.
+  machine.callAs(new Caller({ machine: "roster", roles: ["keeper"] })).apply("Admit", { user: "grace", name: "grace" });
+  assert.deepEqual(machine.callAs(grace).read("ListTasks").tasks, []);
+  machine.restore();
+  assert.throws(() => machine.read("ListTasks"), DENIED);
+  assert.throws(() => roster.callAs(grace).apply("Rejoin", { team }), DENIED);
+
+  roster.callAs(ada).apply("Rejoin", { team });
+  network.settle();
+  assert.deepEqual(machine.callAs(ada).read("ListTasks").tasks, []);
+  assert.throws(() => machine.callAs(grace).read("ListTasks"), DENIED);
+});
+
 test("nobody joins a team that is being deleted", () => {
   const { roster, team } = adasTeam();
   const invite = () => roster.apply("Invite", { team, email: "grace@example.test" });
   invite();
   roster.apply("DeleteTeam", { team });
   assert.throws(invite, { code: "FAILED_PRECONDITION" });
+  assert.throws(() => roster.apply("Rejoin", { team }), { code: "FAILED_PRECONDITION" });
   assert.deepEqual(roster.callAs(grace).read("GetHome").invitations, []);
 });
 

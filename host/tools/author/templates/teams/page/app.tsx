@@ -75,7 +75,7 @@ function Home({ user }: { user: SignedInUser }) {
         {team && (
           <div key={team.id} className="team">
             <h1>{team.name}</h1>
-            {team.state === "ready" && <Tasks machine={client.machine(`team/${team.id}`)} />}
+            {team.state === "ready" && <Tasks team={team.id} machine={client.machine(`team/${team.id}`)} />}
             {team.state === "failed" && <p role="alert">The last change of this team or of your membership has failed.</p>}
             {team.state === "busy" ? <p className="empty">One moment…</p> : <People team={team.id} owner={team.owner} me={user.id} />}
           </div>

@@ -1,17 +1,25 @@
 // A team's live list of tasks, and the form that adds one with an attachment.
 
-import { createClient } from "@connectrpc/connect";
-import { useState } from "react";
+import { Code, createClient } from "@connectrpc/connect";
+import { useEffect, useState } from "react";
 
 import { Form, Problem, useAction } from "./action.js";
+import { roster } from "./cluster.js";
 import type { Client } from "./generated/client/index.js";
 import { usePages } from "./generated/client/react.js";
+import { Roster } from "./generated/roster_pb.js";
 import { Team } from "./generated/team_pb.js";
 
-export function Tasks({ machine }: { machine: Client }) {
+export function Tasks({ team, machine }: { team: string; machine: Client }) {
   const list = usePages(machine, Team.method.listTasks, {}, ({ next }) => next && { start: next });
   const tasks = list.value?.flatMap((page) => page.tasks);
   const { attempt, error } = useAction();
+
+  // After a restore, the team's machine refuses even its members until the roster has admitted them again.
+  const isRefused = list.error?.code === Code.PermissionDenied;
+  useEffect(() => {
+    if (isRefused) void attempt(createClient(Roster, roster).rejoin({ team }));
+  }, [isRefused, team]);
 
   function setDone(id: bigint, done: boolean) {
     // The check mark shows at once, and disappears if the write fails.

@@ -85,6 +85,17 @@ function admitted(store: Store, _context: Context, member: Member, { error }: Ca
   setState(store, member, error ? "failed" : "ready");
 }
 
+/** Tells a team's machine again that the caller is a member. A machine that was restored from a backup admits nobody until then. */
+const rejoin = command({ team: v.string() }, (store, context, { team }) => {
+  const user = context.caller().principal;
+  const member = store.first("SELECT name, state FROM members WHERE team = ? AND user = ?", team, user);
+  if (!member) throw new Failure("PERMISSION_DENIED", "you are not in this team");
+  // The call would undo a removal that is under way, or create a team's machine that is being dropped.
+  const isOwnerBusy = store.first("SELECT 1 FROM teams JOIN members ON team = id AND user = owner WHERE id = ? AND state = 'busy'", team);
+  if (member.state === "busy" || isOwnerBusy) throw new Failure("FAILED_PRECONDITION", "the team or your membership is just changing");
+  module.call(store, `team/${team}`, "Team/Admit", { user, name: member.name });
+});
+
 const removeMember = command({ team: v.string(), user: v.string() }, (store, context, { team, user }) => {
   if (user === requireOwner(store, context, team)) throw new Failure("FAILED_PRECONDITION", "the owner stays in the team");
   if (!store.execute("UPDATE members SET state = 'busy' WHERE team = ? AND user = ? AND state != 'busy'", team, user)) {
@@ -138,7 +149,7 @@ function emailOf(context: Context): string {
 const module = new Module({
   migrations: [schema1],
   before: (_store, context) => context.requireRole("user"),
-  commands: { createTeam, invite, withdrawInvitation, answerInvitation, removeMember, deleteTeam },
+  commands: { createTeam, invite, withdrawInvitation, answerInvitation, rejoin, removeMember, deleteTeam },
   queries: { getHome, listPeople },
   handlers: { admitted, expelled, dropped },
 });

@@ -1,18 +1,18 @@
 // One team's tasks and their attachments. Each team has a machine of its own, so no query can mix the data of two teams.
 
-import { Failure, Module, command, files, query, v, type Context, type Store } from "./.telegraft/index.js";
+import { Failure, Module, command, continuity, files, query, v, type Context, type Store } from "./.telegraft/index.js";
 
 const PAGE_TASKS = 50;
 
 function schema1(store: Store) {
-  store.execute("CREATE TABLE members (user TEXT PRIMARY KEY, name TEXT NOT NULL) STRICT, WITHOUT ROWID");
+  store.execute("CREATE TABLE members (user TEXT PRIMARY KEY, name TEXT NOT NULL, generation INTEGER NOT NULL) STRICT, WITHOUT ROWID");
   store.execute(`CREATE TABLE tasks (
     id INTEGER PRIMARY KEY AUTOINCREMENT, title TEXT NOT NULL, author TEXT NOT NULL, done INTEGER NOT NULL, file TEXT
   ) STRICT`);
 }
 
 const admit = command({ user: v.string(), name: v.string() }, (store, _context, { user, name }) => {
-  store.execute("INSERT OR REPLACE INTO members VALUES (?, ?)", user, name);
+  store.execute("INSERT OR REPLACE INTO members VALUES (?, ?, ?)", user, name, continuity.generation(store));
 });
 
 const expel = command({ user: v.string() }, (store, _context, { user }) => {
@@ -61,8 +61,9 @@ function attachment(store: Store, id: string | null) {
 
 function requireMember(store: Store, context: Context): { name: string } {
   context.requireRole("user");
-  const member = store.first("SELECT name FROM members WHERE user = ?", context.caller().principal);
-  if (!member) throw new Failure("PERMISSION_DENIED", "you are not in this team");
+  const member = store.first("SELECT name, generation FROM members WHERE user = ?", context.caller().principal);
+  // A restore brings back the members of its backup, so a row from before it counts only once the roster has admitted its user again.
+  if (member?.generation !== continuity.generation(store)) throw new Failure("PERMISSION_DENIED", "you are not in this team");
   return member;
 }
 
