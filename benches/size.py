@@ -84,7 +84,9 @@ class Hosts(Cluster):
 
     def ask(self, line: str, *more: str) -> Json:
         """Runs a command at host 1, and returns what it prints."""
-        command = [str(self.program), *line.split(), *more, "--json", f"--host={self.address(1)}", f"--timeout={PATIENCE_SECONDS}s"]
+        command = [str(self.program), *line.split(), *more, "--json"]
+        if not line.startswith("backup list"):
+            command += [f"--host={self.address(1)}", f"--timeout={PATIENCE_SECONDS}s"]
         variables = os.environ | {"TMPDIR": str(self.folder)}
         ran = subprocess.run(command, cwd=self.folder, env=variables, capture_output=True, text=True, check=False)
         if ran.returncode != 0:

@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 # Time limit for anything that should take a few seconds.
 PATIENCE_S = 120.0
+# These commands call no cluster, and so refuse options such as --host.
+LOCAL_COMMANDS = [("backup", "inspect"), ("backup", "list"), ("backup", "verify"), ("module", "inspect")]
 # Hosts on loopback are not reached through a proxy of the environment.
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 # Without the variables that change settings, or that would send a module's build to the folder of another one.
@@ -124,6 +126,8 @@ class Cluster(Launcher):
     def ask(self, *arguments: object, program: Program | None = None) -> Any:
         """The JSON that a command prints; a list if it prints a document on each of several lines."""
         flags = ["--json", f"--host={self.address(min(self.living))}", f"--timeout={PATIENCE_S:.0f}s", *self.flags]
+        if arguments[:2] in LOCAL_COMMANDS:
+            flags = ["--json"]
         printed = (program or self.program).run(*flags, *arguments)
         try:
             return json.loads(printed)

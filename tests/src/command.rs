@@ -40,12 +40,46 @@ pub async fn telegraft<A: AsRef<OsStr> + fmt::Debug>(arguments: &[A]) -> Result<
     telegraft_with(arguments, Stdio::piped(), Stdio::piped()).await
 }
 
-/// Runs `telegraft` against one host.
+/// The commands that call no cluster, and so refuse options such as `--host`. A command line is one of these if it has
+/// all the parts.
+const LOCAL_COMMANDS: &[&[&str]] = &[
+    &["backup inspect"],
+    &["backup list"],
+    &["backup verify"],
+    &["backup", "--from"],
+    &["cluster recover"],
+    &["config --config"],
+    &["deploy", "--build-only"],
+    &["module build"],
+    &["module example"],
+    &["module inspect"],
+    &["module sign"],
+    &["module test"],
+    &["signer keygen"],
+];
+
+/// Whether a command line calls a cluster, and so takes the options that choose one.
+pub fn calls_cluster(line: &str) -> bool {
+    let line = format!(" {line} ");
+    !LOCAL_COMMANDS.iter().any(|parts| parts.iter().all(|part| line.contains(&format!(" {part} "))))
+}
+
+/// A function `telegraft` for `sh`. It runs the program `$0`, with these options if the command calls a cluster.
+pub fn shell_function(options: &str) -> String {
+    let patterns: Vec<String> =
+        LOCAL_COMMANDS.iter().map(|parts| format!(r#"*" {} "*"#, parts.join(r#" "*" "#))).collect();
+    format!(r#"telegraft() {{ case " $* " in {}) "$0" "$@";; *) "$0" "$@" {options};; esac; }}"#, patterns.join("|"))
+}
+
+/// Runs `telegraft` against one host, if the command calls a cluster.
 ///
 /// # Errors
 ///
 /// As for [`telegraft`].
 pub async fn at(host: &HostClient, arguments: &[&str]) -> Result<Ran> {
+    if !calls_cluster(&arguments.join(" ")) {
+        return telegraft(arguments).await;
+    }
     let address = host.address().to_string();
     telegraft(&[&["--host", &address, "--timeout", "20s"], arguments].concat()).await
 }
@@ -56,7 +90,8 @@ pub async fn at(host: &HostClient, arguments: &[&str]) -> Result<Ran> {
 ///
 /// As for [`telegraft`].
 pub async fn shell(host: &HostClient, folder: &Path, line: &str) -> Result<Ran> {
-    let script = format!("telegraft() {{ \"$0\" \"$@\" --host {} --timeout 20s; }}\n{line}", host.address());
+    let function = shell_function(&format!("--host {} --timeout 20s", host.address()));
+    let script = format!("{function}\n{line}");
     let mut command = Command::new("sh");
     command.args(["-ec", &script]).arg(host::binary()?).current_dir(folder);
     command.stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use telegraft_tests::{
     cluster::{Cluster, Plan},
-    command::{Ran, at},
+    command::{Ran, at, calls_cluster},
     polling::{PATIENCE, until},
 };
 use tempfile::{NamedTempFile, TempDir};
@@ -85,8 +85,11 @@ impl Closed {
         let file = NamedTempFile::new()?;
         fs::write(&file, token)?;
         let line = line.replace("FOLDER", &self.folder.path().to_string_lossy());
-        let credentials =
-            if token.is_empty() { String::new() } else { format!("--token-file {}", file.path().display()) };
+        let credentials = if token.is_empty() || !calls_cluster(&line) {
+            String::new()
+        } else {
+            format!("--token-file {}", file.path().display())
+        };
         let arguments: Vec<&str> = line.split_whitespace().chain(credentials.split_whitespace()).collect();
         at(self.cluster.client(host)?, &arguments).await
     }

@@ -113,10 +113,8 @@ impl Site {
 
     /// Runs lines of `sh` in the site's folder, without a token.
     pub async fn script(&self, cluster: &Cluster, lines: &str) -> Result<Ran> {
-        let script = format!(
-            "telegraft() {{ \"$0\" \"$@\" --timeout 60s; }}\nexport TELEGRAFT_HOST={}\n{lines}",
-            cluster.client(1)?.address()
-        );
+        let function = telegraft_tests::command::shell_function("--timeout 60s");
+        let script = format!("{function}\nexport TELEGRAFT_HOST={}\n{lines}", cluster.client(1)?.address());
         let mut command = Command::new("sh");
         command.args(["-ec", &script]).arg(host::binary()?).current_dir(self.folder.path());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -12,6 +12,7 @@ mod outcomes;
 mod prefixes;
 mod queries;
 mod removal;
+mod shared_options;
 mod streams;
 mod stuck_replicas;
 mod texts;

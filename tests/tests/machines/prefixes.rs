@@ -83,7 +83,7 @@ async fn a_wrong_selector_changes_nothing(them: &Venues) -> Result<()> {
     them.says("machine limits --defaults --set rows=7 --machine v/*", 2, &["--defaults"]).await?;
     them.says("sql SELECT~1 --at-index 3 --machine v/*", 2, &["its own log"]).await?;
     for line in ["machine history --machine v/*", "machine drop v/* --yes", "call M {} --machine *"] {
-        them.says(line, 2, &["takes no prefix", "machine limits"]).await?;
+        them.says(line, 2, &["takes no prefix", "name one machine"]).await?;
     }
     Ok(())
 }

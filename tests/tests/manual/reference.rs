@@ -7,9 +7,9 @@ use telegraft_tests::{command::telegraft, pages};
 
 const COMMANDS: &str = "# Commands
 
-The help of each command, as `telegraft COMMAND --help` prints it. The global options under `telegraft` apply to all of them,
-and `serve` and `config` also take each [configuration key](settings.md) as a flag. [The command line](../operating/command-line.md)
-describes what the commands have in common.
+The help of each command, as `telegraft COMMAND --help` prints it. The shared options are explained once, under `telegraft`,
+and each command names those that it takes. `serve` and `config` also take each [configuration key](settings.md) as a flag.
+[The command line](../operating/command-line.md) describes what the commands have in common.
 ";
 
 const SETTINGS: &str = "# Host configuration
@@ -24,6 +24,8 @@ have [settings](../operating/machine-settings.md).
 
 /// The commands that `telegraft --help` leaves out.
 const UNLISTED: [&str; 2] = ["completions", "man-pages"];
+
+const SHARED_OPTIONS: &str = "Shared options:";
 
 const TABLE: &str = "\n| key | default | meaning |\n|---|---|---|\n";
 
@@ -44,6 +46,12 @@ fn section<'a>(help: &'a str, heading: &str) -> (Vec<&'a str>, Vec<&'a str>) {
     })
 }
 
+/// The flags that these lines of a help text describe.
+fn flags_of<'a>(lines: &[&'a str]) -> Vec<&'a str> {
+    let first_words = lines.iter().filter_map(|line| line.strip_prefix("      ")?.split(' ').next());
+    first_words.filter(|word| word.starts_with("--")).collect()
+}
+
 #[tokio::test]
 async fn the_reference_has_every_command() -> Result<()> {
     let mut page = COMMANDS.to_owned();
@@ -52,9 +60,11 @@ async fn the_reference_has_every_command() -> Result<()> {
         let arguments: Vec<&str> = words.iter().skip(1).map(String::as_str).chain(["--help"]).collect();
         let mut help = printed(&arguments).await?;
         if words.len() > 1 {
-            for repeated in ["Global options:", "Configuration ("] {
+            let shared = flags_of(&section(&help, SHARED_OPTIONS).0).join(" ");
+            for repeated in [SHARED_OPTIONS, "Configuration ("] {
                 help = section(&help, repeated).1.join("\n");
             }
+            help = format!("{}\n\n{SHARED_OPTIONS} {shared}", help.trim_end());
         }
         let level = "#".repeat(words.len().max(2));
         writeln!(page, "\n{level} {}\n\n```text\n{}\n```", words.join(" "), help.trim_end())?;

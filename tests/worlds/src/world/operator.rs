@@ -15,6 +15,7 @@ use serde_json::Value;
 use telegraft_proto::v1::{
     GetStatus, ListMachines, MachineStatus, cluster_client::ClusterClient, machines_client::MachinesClient,
 };
+use telegraft_tests::command::calls_cluster;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, transport::Channel};
 
@@ -133,7 +134,10 @@ impl Operator {
     /// Does that as soon as `is_due`, which is told how long the command has run.
     pub async fn interrupt_when(&self, host: u8, line: &str, is_due: &dyn Fn(Duration) -> bool) -> Result<Ran> {
         let mut command = Command::new(&self.program);
-        command.args(["--host", &address(host)]).args(arguments(line)).env("TELEGRAFT_TOKEN", ADMIN_TOKEN);
+        if calls_cluster(line) {
+            command.args(["--host", &address(host)]);
+        }
+        command.args(arguments(line)).env("TELEGRAFT_TOKEN", ADMIN_TOKEN);
         self.execute(command, host, line, is_due).await
     }
 

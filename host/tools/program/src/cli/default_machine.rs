@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use clap::{ArgMatches, parser::ValueSource};
+use clap::ArgMatches;
 use telegraft_author::MANIFEST_FILE;
 use telegraft_cli_base::{
     advice::machine_flag,
@@ -20,9 +20,9 @@ use telegraft_directory::{MAIN_NAME, check_machines};
 use telegraft_proto::{Selector, v1::DescribeModule};
 use tonic::Code;
 
-use super::many::{
-    abbreviate_names,
-    commands::{command_of, takes_prefix},
+use super::{
+    many::abbreviate_names,
+    shared_options::{Scope, command_of, is_any_given},
 };
 
 /// What a command does with its machine.
@@ -45,7 +45,7 @@ pub fn apply_default(mut target: Target, matches: &ArgMatches) -> Target {
     }
     let Some(project_machines) = machines_of_project() else { return target };
     let implied = if machine_use == MachineUse::ShowsOrCalls {
-        sole_machine(&project_machines, takes_prefix(&words))
+        sole_machine(&project_machines, Scope::of_command(&words) == Scope::Machines)
     } else {
         None
     };
@@ -102,12 +102,6 @@ fn machine_use_of(words: &[&str], arguments: &ArgMatches) -> Option<MachineUse> 
         | ["webhook", "create"] => Some(MachineUse::Changes),
         _ => None,
     }
-}
-
-/// Whether the command line gives one of these arguments, which the command need not have.
-fn is_any_given(arguments: &ArgMatches, names: &[&str]) -> bool {
-    let mut known = arguments.ids().map(clap::Id::as_str).filter(|id| names.contains(id));
-    known.any(|id| arguments.value_source(id) == Some(ValueSource::CommandLine))
 }
 
 /// The names and prefixes in the project file of the current folder. `None` if there is no usable file, or if one of

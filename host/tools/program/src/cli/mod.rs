@@ -24,6 +24,7 @@ mod project;
 mod rollout;
 mod rules;
 mod serve;
+mod shared_options;
 mod sql;
 mod sql_write;
 mod uploaded_files;
@@ -80,14 +81,15 @@ Exit codes:
 #[command(name = "telegraft", version, about, after_help = EXAMPLES, max_term_width = 120)]
 pub struct Cli {
     #[command(flatten)]
-    global: Global,
+    shared: SharedOptions,
     #[command(subcommand)]
     command: Command,
 }
 
+// The options that many commands have in common. `shared_options` declares which command takes which.
 #[derive(Args, Clone, Debug)]
-#[command(next_help_heading = "Global options")]
-struct Global {
+#[command(next_help_heading = "Shared options")]
+struct SharedOptions {
     #[command(flatten)]
     cluster: ClusterOptions,
     /// Name of the machine that the command is about; many commands also take 'PREFIX*' or '*' [default: main]
@@ -101,25 +103,14 @@ struct Global {
     timeout: Option<Duration>,
 }
 
-impl Global {
-    /// Checks the options of a command that calls hosts, loads the files that they name, and returns the addresses to
-    /// try. Other commands get none, and so work whatever cluster the shell is set up for.
-    fn prepare(&self, command: &Command, matches: &ArgMatches) -> Result<Vec<String>, Failure> {
-        if !command.has_target() {
-            return Ok(Vec::new());
-        }
-        many::commands::check_prefix(matches)?;
-        let (words, arguments) = many::commands::command_of(matches);
-        let needs_no_cluster = match command {
-            Command::Backup(args) => !args.calls_hosts(),
-            Command::Cluster(command) => !command.calls_hosts(),
-            _ => matches!(
-                words[..],
-                ["module", "new" | "build" | "update" | "example" | "sign" | "test" | "inspect"] | ["signer", "keygen"]
-            ),
-        };
+impl SharedOptions {
+    /// Checks the shared options. For a command that calls hosts, loads the files that they name, and returns the
+    /// addresses to try. Other commands get none, and so work whatever cluster the shell is set up for.
+    fn prepare(&self, program: &clap::Command, matches: &ArgMatches) -> Result<Vec<String>, Failure> {
+        let scope = shared_options::check(program, matches)?;
+        let (words, arguments) = shared_options::command_of(matches);
         // `deploy` applies the options itself, because the project's file has a say.
-        if needs_no_cluster || matches!(command, Command::Deploy(_)) {
+        if !scope.calls_cluster() || words == ["deploy"] {
             return Ok(Vec::new());
         }
         let listed = arguments.try_get_many::<String>("hosts").ok().flatten();
@@ -288,37 +279,31 @@ Examples:
     CompileModule,
 }
 
-impl Command {
-    /// Whether the command may call the hosts that `--host` or a profile names.
-    fn has_target(&self) -> bool {
-        match self {
-            Self::Serve(_) | Self::Dev(_) | Self::Certs(_) | Self::Config(_) | Self::CompileModule => false,
-            Self::New(_) | Self::Completions(_) | Self::ManPages(_) => false,
-            Self::Module(module::ModuleCommand::Store) => false,
-            Self::Bench(args) => !args.has_own_cluster(),
-            _ => true,
-        }
-    }
+/// The parser of the command line, with the help of each command.
+fn parser() -> clap::Command {
+    shared_options::with_own_options_in_help(Cli::command())
 }
 
 /// Parses the command line and runs the command. `--version` prints `version`.
 pub fn run(version: &'static str) -> ExitCode {
-    let program = help_groups::with_grouped_help(Cli::command().version(version));
-    let parsed = program.try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
-    let (Cli { global, command }, matches) = match parsed {
+    let mut program = help_groups::with_grouped_help(parser().version(version));
+    let parsed = program
+        .try_get_matches_from_mut(std::env::args_os())
+        .and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (Cli { shared, command }, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return exit_without_command(&error, asks_for_json(std::env::args_os())),
     };
-    let output = Output::new(global.json);
+    let output = Output::new(shared.json);
     if output.json {
         keep_stderr_for_json();
         telegraft_object_store::silence_retry_reports();
     }
-    let hosts = match global.prepare(&command, &matches) {
+    let hosts = match shared.prepare(&program, &matches) {
         Ok(hosts) => hosts,
         Err(failure) => return failure.report(output.json),
     };
-    let Global { cluster: cluster_options, timeout, machine, .. } = global;
+    let SharedOptions { cluster: cluster_options, timeout, machine, .. } = shared;
     let timeout = Timeout(timeout);
     let target = &default_machine::apply_default(Target { hosts, timeout, machine }, &matches);
     let result = match &command {
@@ -358,8 +343,8 @@ pub fn run(version: &'static str) -> ExitCode {
         Command::Whoami => block_on(access::whoami(target, output)),
         Command::Audit(args) => block_on(audit::run(target, args, output)),
         Command::Bench(args) => telegraft_bench::run(args, target, output),
-        Command::Completions(args) => manual::completions(&Cli::command(), args),
-        Command::ManPages(args) => manual::man_pages(Cli::command(), args, output),
+        Command::Completions(args) => manual::completions(&parser(), args),
+        Command::ManPages(args) => manual::man_pages(parser(), args, output),
         Command::CompileModule => return telegraft_wasm::compile_for_parent(),
     };
     let failed = result
@@ -417,12 +402,22 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(line.split_whitespace())
+        Cli::from_arg_matches(&parser().try_get_matches_from(line.split_whitespace())?)
     }
 
     #[test]
     fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
+        parser().debug_assert();
+    }
+
+    #[test]
+    fn each_declaration_of_shared_options_names_a_command_once() {
+        let program = parser();
+        for declared in shared_options::declared_commands() {
+            let command = declared.split(' ').try_fold(&program, |outer, word| outer.find_subcommand(word));
+            assert!(command.is_some(), "{declared}");
+            assert_eq!(shared_options::declared_commands().filter(|other| *other == declared).count(), 1, "{declared}");
+        }
     }
 
     #[test]
@@ -463,16 +458,16 @@ mod tests {
     }
 
     #[test]
-    fn global_flags_may_be_anywhere() {
+    fn shared_options_may_be_anywhere() {
         let cli = parse("telegraft status --host a:1 --host b:2 --timeout 150ms --json").unwrap();
-        assert_eq!(cli.global.cluster.hosts_to_try, ["a:1", "b:2"]);
-        assert_eq!(cli.global.timeout, Some(Duration::from_millis(150)));
-        assert!(cli.global.json);
+        assert_eq!(cli.shared.cluster.hosts_to_try, ["a:1", "b:2"]);
+        assert_eq!(cli.shared.timeout, Some(Duration::from_millis(150)));
+        assert!(cli.shared.json);
     }
 
     #[test]
-    fn every_command_parses_with_global_flags() {
-        // This also detects a command's argument with the name of a global one.
+    fn every_command_parses_with_shared_options() {
+        // This also detects a command's argument with the name of a shared option.
         for line in [
             "serve --config h.toml --raft-tick 5ms",
             "dev --hosts 5 --module m.wasm --activate-reuse",
@@ -542,7 +537,7 @@ mod tests {
         ] {
             let cli = parse(&format!("telegraft {line} --json --timeout 1s --host a:1 --profile p.toml"))
                 .unwrap_or_else(|e| panic!("{line}: {e}"));
-            assert!(cli.global.json, "{line}");
+            assert!(cli.shared.json, "{line}");
         }
     }
 

@@ -1,11 +1,10 @@
 //! Runs a command for all machines of a prefix. This file selects the machines of `--machine 'PREFIX*'`, works on
-//! several of them at once, and shows a progress bar. `report` prints the outcomes, `rows` joins the results of `sql`,
-//! and `commands` lists the commands that take a prefix.
+//! several of them at once, and shows a progress bar. `report` prints the outcomes, and `rows` joins the results of
+//! `sql`.
 //!
 //! Most commands call [`run`] if [`is_prefix`]. A command that asks for a confirmation before it acts, or that prints a
 //! table, uses a [`Selection`] and its [`Outcomes`].
 
-pub mod commands;
 mod report;
 pub mod rows;
 

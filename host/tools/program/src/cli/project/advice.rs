@@ -5,6 +5,8 @@ use std::path::Path;
 
 use telegraft_cli_base::{advice::with_flags, output::quoted};
 
+use crate::cli::shared_options::Scope;
+
 /// The flags by which commands reach the cluster that a project's file names. By default there are none.
 #[derive(Default)]
 pub struct ClusterFlags {
@@ -35,12 +37,18 @@ impl ClusterFlags {
         // A command that names its own host still needs the profile's credentials.
         let has_only_hosts = self.of_others.starts_with(" --host");
         with_flags(&text, |command| match command.split(' ').next() {
-            Some("dev") => "",
+            _ if !calls_cluster(command) => "",
             _ if has_only_hosts && command.contains("--host") => "",
             Some("deploy") => self.of_deploy.as_str(),
             _ => self.of_others.as_str(),
         })
     }
+}
+
+/// Whether an advised command takes the flags of a cluster. A command's name is its first word, or its first two.
+fn calls_cluster(command: &str) -> bool {
+    let words: Vec<&str> = command.split(' ').take(2).collect();
+    Scope::of_command(&words).calls_cluster() && Scope::of_command(&words[..1]).calls_cluster()
 }
 
 /// A flag with its value, and a space before it.
