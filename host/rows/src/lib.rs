@@ -1,6 +1,6 @@
-//! The rows of a table as CSV and JSON Lines. A [`Writer`] writes them so that a [`Reader`] gives the same values, and
-//! a reader also takes CSV as spreadsheets save it. Both work on streams, in constant memory. The crate knows neither
-//! SQLite nor the cluster: its caller describes the table's [`Column`]s.
+//! The rows of a table as CSV and JSON Lines. A [`Writer`] writes them so that a [`Reader`] that removes [`Guards`]
+//! gives the same values, and a reader also takes CSV as spreadsheets save it. Both work on streams, in constant memory.
+//! The crate knows neither SQLite nor the cluster: its caller describes the table's [`Column`]s.
 //!
 //! A reader never guesses. If a value has two meanings, and neither an option nor another value of its column decides,
 //! the [`BadInput`] names the line, the column and the flag of `telegraft import`. docs/operating/export.md describes
@@ -32,7 +32,7 @@ pub use self::{
         Reader,
         errors::{BadInput, ReadError},
         lines::Encoding,
-        options::{Options, QuotingRules},
+        options::{Guards, Options, QuotingRules},
         row::{FilledColumn, Row},
     },
     value::{Column, Format, Kind, Value, ValueRef},

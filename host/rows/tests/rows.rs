@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 
 use telegraft_rows::{
-    Column, DateOrder, Decimal, Encoding, Format, Kind, Options, QuotingRules, ReadError, Reader, Style, Value,
+    Column, DateOrder, Decimal, Encoding, Format, Guards, Kind, Options, QuotingRules, ReadError, Reader, Style, Value,
     ValueRef, Writer,
 };
 
@@ -258,7 +258,8 @@ fn a_date_keeps_its_last_space_through_an_export() {
     let date = Value::Text("2024-01-31 10:00 ".to_owned());
     for format in [Format::Csv, Format::JsonLines] {
         let file = written(&columns, &[vec![date.clone()]], Style { format, is_exact: false, has_bom: false });
-        assert_eq!(rows(&file[..], format, &columns, &Options::default()).unwrap(), [[Some(date.clone())]]);
+        let options = Options { guards: Some(Guards::Remove), ..Options::default() };
+        assert_eq!(rows(&file[..], format, &columns, &options).unwrap(), [[Some(date.clone())]]);
     }
 }
 
@@ -345,7 +346,7 @@ fn what_postgresql_and_mysql_write_is_read() {
         columns,
         &plain,
         &[
-            ("n\tt\n\\N\t\\N\n", "NULL NULL"),
+            ("n\tt\n\\N\ta\n", "NULL <a>"),
             (escaped, "is ambiguous…--quoting backslash"),
             (inches, "a quote is ambiguous…--quoting none"),
             ("n,t\nNULL,NULL\n", "is ambiguous…--null NULL"),
@@ -406,14 +407,10 @@ fn no_value_changes_without_a_word() {
     );
     check_values("UUID", &Options::default(), &[("\"0001\"", "would store…as 1…--exact")]);
     for (file, definition, expected) in [
-        ("v\n\\N\n\\N\n", "v TEXT", "(and 1 more) became NULL"),
         ("v\nNULL\n", "v TEXT", "stayed a text"),
         ("v\n12345678901234567.89\n", "v DECIMAL", "has other digits"),
-        ("v\n1.10\n", "v UUID", "has other digits"),
         ("v,w\n,\na,b\n", "v TEXT, w TEXT", "without any value are left out: 1"),
-        ("v\nx'00'\n", "v TEXT", "became a blob"),
         ("v\n2024-01-31 13:45+01\n", "v DATETIME", "got an offset"),
-        ("v\tw\n\"a\"\tb\n", "v TEXT, w TEXT", "lost its quotes"),
         ("v\tw\na\\nb\tb\n", "v TEXT, w TEXT", "kept its backslashes"),
     ] {
         let notes = notes(file, definition, &Options::default());
@@ -430,6 +427,36 @@ fn no_value_changes_without_a_word() {
             (r#"{"v":"\ud83d"}"#, "half of a surrogate pair…emoji"),
         ],
     );
+}
+
+#[test]
+fn a_text_changes_only_if_an_option_asks_for_it() {
+    let plain = Options::default();
+    let guards = |guards| Options { guards: Some(guards), ..Options::default() };
+    for declared in ["TEXT", ""] {
+        let cases = [
+            ("'@ada", "line 2…is ambiguous…--guards remove…--guards keep"),
+            ("\\N", "line 2…is ambiguous…--null '\\N'"),
+            ("'tis|+49 30 1|=)|\"\\N\"", "<'tis> | <+49 30 1> | <=)> | <\\N>"),
+        ];
+        check_values(declared, &plain, &cases);
+        check_values(declared, &guards(Guards::Remove), &[("'@ada|''=1|'tis", "<@ada> | <'=1> | <'tis>")]);
+        check_values(declared, &guards(Guards::Keep), &[("'@ada|''=1", "<'@ada> | <''=1>")]);
+        check_values(declared, &Options { nulls: vec!["\\N".to_owned()], ..Options::default() }, &[("\\N", "NULL")]);
+    }
+    check_values("INTEGER", &plain, &[("'n/a", "is ambiguous…--guards")]);
+    check_values("INTEGER", &guards(Guards::Keep), &[("'n/a", "is not a number…")]);
+    check_values("TEXT", &plain, &[("x'00'", "<x'00'>")]);
+    check_values("STRING", &plain, &[("1.10", "would store…as 1.1…--decimal point"), ("1.5", "1.5")]);
+    check_values("STRING", &Options { decimal: Some(Decimal::Point), ..Options::default() }, &[("1.10", "1.1")]);
+    let files = [
+        // Other programs quote all texts too, so that does not show an export.
+        ("\"v\",\"w\"\n\"'=1\",\"b\"\n", "is ambiguous…--guards"),
+        ("v\tw\n\"a\"\tb\n", "line 2, column 1 (v)…ambiguous…--quoting csv…--quoting none"),
+    ];
+    check(Format::Csv, "v TEXT, w TEXT", &plain, &files);
+    let lines = [(r#"{"v":{"blob":"cafe"}}"#, "is ambiguous…--exact…$blob"), (r#"{"n":"'a"}"#, "is not a number…")];
+    check(Format::JsonLines, "v TEXT, n INTEGER", &plain, &lines);
 }
 
 fn written(columns: &[Column], rows: &[Vec<Value>], style: Style) -> Vec<u8> {
@@ -562,7 +589,8 @@ fn whatever_is_written_is_read_back() {
             [Format::Csv, Format::JsonLines].into_iter().flat_map(|one| [(one, false), (one, true)])
         {
             let file = written(&columns, &given, Style { format, is_exact, has_bom: seed % 2 == 0 });
-            let read = rows(&file[..], format, &columns, &Options { is_exact, ..Options::default() });
+            let options = Options { is_exact, guards: Some(Guards::Remove), ..Options::default() };
+            let read = rows(&file[..], format, &columns, &options);
             // Unlike `==`, the text tells 0.0 from -0.0.
             let read = format!("{read:?}");
             let file = String::from_utf8_lossy(&file);

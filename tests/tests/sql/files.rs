@@ -86,10 +86,14 @@ async fn an_export_that_is_imported_again_gives_equal_rows() -> Result<()> {
         "CREATE VIEW texts AS SELECT t FROM odd",
     ];
     let desk = Desk::with(&mut cluster, &tables.iter().map(String::as_str).chain(others).collect::<Vec<_>>()).await?;
-    for (file, flag) in [("csv.csv", ""), ("jsonl.jsonl", ""), ("exact.csv", "--exact")] {
-        desk.expect(&format!("export {file} --table ODD {flag}"), 0, &["has 27 rows at index"]).await?;
-        desk.expect(&format!("import {file} {flag}"), 0, &["imported 27 rows"]).await?;
+    for (file, export_flag, import_flag) in
+        [("csv.csv", "", "--guards remove"), ("jsonl.jsonl", "", ""), ("exact.csv", "--exact", "--exact")]
+    {
+        desk.expect(&format!("export {file} --table ODD {export_flag}"), 0, &["has 27 rows at index"]).await?;
+        desk.expect(&format!("import {file} {import_flag}"), 0, &["imported 27 rows"]).await?;
     }
+    desk.expect("import csv.csv --id undecided --dry-run", 2, &["--guards remove", "--guards keep"]).await?;
+    desk.expect("import jsonl.jsonl --guards remove", 2, &["--guards is only for CSV"]).await?;
     let csv = fs::read_to_string(desk.folder.join("csv.csv"))?;
     ensure!(csv.contains(",\"'=1+1\",") && !csv.contains("\"=") && !csv.contains("\"@"), "{csv}");
     desk.expect("export - --table texts --format jsonl", 0, &["{\"t\":\"=1+1\"}\n", "27 rows"]).await?;

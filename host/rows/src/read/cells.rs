@@ -9,7 +9,7 @@ use super::{
     lines::Encoding,
     names,
     notes::{Note, Notes},
-    options::Options,
+    options::{Guards, Options},
 };
 use crate::{
     dates::{self, DateOrder, DateReadings},
@@ -135,9 +135,18 @@ impl ColumnReader {
         if let Some(Value::Real(real)) = value
             && !cell.is_typed
         {
-            let is_shortened =
-                || self.column.kind == Kind::Any && self.column.converts_texts() && real.to_string() != cell.text;
-            if !numbers::keeps_digits(real, cell.text) || is_shortened() {
+            let is_respelled =
+                self.column.kind == Kind::Any && self.column.converts_texts() && real.to_string() != cell.text;
+            if is_respelled && self.options.decimal.is_none() && !self.options.is_exact {
+                return Err(BadInput::new(
+                    format!(
+                        "SQLite would store {} as {real}, because the column's type is not one for texts",
+                        excerpt(cell.text)
+                    ),
+                    "declare the column as TEXT; --decimal point reads such values as numbers",
+                ));
+            }
+            if is_respelled || !numbers::keeps_digits(real, cell.text) {
                 self.notes.add(Note::Rounded, cell.text);
             }
         }
@@ -165,8 +174,12 @@ impl ColumnReader {
         let kind = self.column.kind;
         let text = cell.text;
         if self.is_null(cell) {
-            if kind.takes_texts() && !cell.is_typed && !text.is_empty() {
-                self.notes.add(Note::Null, text);
+            if kind.takes_texts() && !cell.is_typed && !self.options.nulls.iter().any(|null| null == text) {
+                return Err(BadInput::new(
+                    "\\N is ambiguous: it may be a text, or mean NULL as in a database's dump",
+                    "read it as NULL with --null '\\N', or with --quoting backslash for the text format of PostgreSQL or \
+                     MySQL; keep the text with quotes around it, or with --exact",
+                ));
             }
             return self.null().map(Some);
         }
@@ -186,15 +199,13 @@ impl ColumnReader {
                 _ => self.null().map(Some),
             };
         }
-        // A blob as SQL writes it: x'0aff'.
+        // A blob as SQL writes it: x'0aff'. In a column of texts that is a text, unless the file marks all its texts.
         if !cell.is_text
+            && (cell.is_typed || kind != Kind::Text)
             && !has_escapes
             && let Some(blob) = text.strip_prefix("x'").or_else(|| text.strip_prefix("X'"))
             && let Some(blob) = blob.strip_suffix('\'').and_then(from_hex)
         {
-            if kind == Kind::Text && !cell.is_typed {
-                self.notes.add(Note::Blob, text);
-            }
             return Ok(Some(Value::Blob(blob)));
         }
         // A blob as PostgreSQL writes it: \x0aff.
@@ -208,8 +219,15 @@ impl ColumnReader {
             let number = if cell.is_text || kind == Kind::Text { None } else { number_literal(text) };
             return Ok(Some(number.unwrap_or_else(|| Value::Text(text.to_owned()))));
         }
-        if let Some(text) = guard::strip(kind, text) {
-            return Ok(Some(Value::Text(text.to_owned())));
+        match (guard::strip(kind, text), self.options.guards) {
+            (Some(unguarded), Some(Guards::Remove)) => return Ok(Some(Value::Text(unguarded.to_owned()))),
+            (Some(_), None) => {
+                return Err(BadInput::new(
+                    format!("{} is ambiguous: its ' may be a part of the text, or a guard before it", excerpt(text)),
+                    "decide with --guards remove, for a file of `telegraft export`, or with --guards keep",
+                ));
+            }
+            (Some(_), Some(Guards::Keep)) | (None, _) => {}
         }
         match kind {
             Kind::Text | Kind::Any => self.text_or_other(cell),

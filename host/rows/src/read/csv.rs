@@ -17,7 +17,6 @@ use super::{
     row::{FilledColumn, Row},
 };
 use crate::{
-    guard,
     numbers::{self, Decimal},
     value::{Column, Kind},
 };
@@ -40,8 +39,6 @@ pub(super) struct CsvReader<R> {
     /// Whether the file has numbers in quotes too, so that quotes do not mark texts.
     quotes_all: bool,
     options: Options,
-    /// Number of guards that were removed.
-    removed_guards: u64,
     /// Whether one of the first values is `\N`, as in a file with escapes.
     has_null_mark: bool,
     /// Number of the empty rows that were left out before the last row.
@@ -82,7 +79,6 @@ impl<R: Read> CsvReader<R> {
             column_readers: cells,
             quotes_all: false,
             options,
-            removed_guards: 0,
             has_null_mark: false,
             empty_rows: 0,
         };
@@ -175,8 +171,6 @@ impl<R: Read> CsvReader<R> {
             {
                 cells.notes.add(Note::Null, "");
             }
-            self.removed_guards +=
-                u64::from(!self.options.is_exact && guard::strip(cells.column.kind, field.text).is_some());
         }
         let cleared = (0..values.len()).filter(|place| values[*place].is_none()).collect();
         Ok(Row { line: record.first_line, values, cleared })
@@ -219,8 +213,14 @@ impl<R: Read> CsvReader<R> {
                 return Err(bad.at(line, Some(*index + 1), Some(&cells.column.name)));
             } else if has_escape {
                 cells.notes.add(Note::Escape, text);
-            } else if has_tabs && is_quoted && !text.contains(['\t', '\n', '"', ',']) {
-                cells.notes.add(Note::Quotes, text);
+            } else if has_tabs && is_quoted && cells.column.kind.takes_texts() && !text.contains(['\t', '\n', '"', ','])
+            {
+                // A spreadsheet writes no quotes that a value does not need.
+                let problem =
+                    format!("the quotes around {} are ambiguous: they may be a part of the text", excerpt(text));
+                let bad =
+                    BadInput::new(problem, "decide with --quoting csv, which removes them, or with --quoting none");
+                return Err(bad.at(line, Some(*index + 1), Some(&cells.column.name)));
             }
         }
         Ok(())
@@ -275,12 +275,6 @@ impl<R: Read> CsvReader<R> {
         notes.extend(left_out.map(|(name, _)| format!("the column {} is left out", excerpt(name))));
         if self.empty_rows > 0 {
             notes.push(format!("rows without any value are left out: {}", self.empty_rows));
-        }
-        if self.removed_guards > 0 {
-            notes.push(format!(
-                "the ' that marks a text was removed from {} of the values; --exact keeps it",
-                self.removed_guards
-            ));
         }
         notes.extend(self.column_readers.iter().flat_map(|(_, cells)| cells.notes.texts(&cells.column.name)));
         notes

@@ -12,7 +12,7 @@ use super::{
     lines::{Line, Lines, invalid_unicode},
     names::{self, NameMeaning},
     notes::Note,
-    options::Options,
+    options::{Guards, Options},
     row::{FilledColumn, Row},
 };
 use crate::{
@@ -37,6 +37,8 @@ impl<R: Read> JsonReader<R> {
         let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
         let filled = filled.map(|(column, _)| FilledColumn { column, place: None });
         let expects_point = true;
+        // JSON has no guards.
+        let options = &Options { guards: Some(Guards::Keep), ..options.clone() };
         let cells = (0..columns.len()).map(|index| ColumnReader::new(columns, index, options, expects_point)).collect();
         let reader = Self {
             lines,
@@ -147,12 +149,16 @@ fn member_value(cells: &mut ColumnReader, given: Option<Json<'_>>, options: &Opt
         Some(Json::Bool(is_true)) => Value::Integer(is_true.into()),
         Some(Json::Number(text)) if kind == Kind::Text => Value::Text(text.to_owned()),
         Some(Json::Number(text)) => cells.read_normalized_number(text, text)?,
-        // JSON has no guards.
-        Some(Json::String(text)) if kind.takes_texts() && text.starts_with('\'') => Value::Text(text.into_owned()),
         Some(Json::String(text)) => return cells.read(Cell { text: &text, is_text: true, is_typed: true }),
         Some(Json::Nested(text)) => match tagged_value(text, kind, options.is_exact) {
+            Some(_) if kind == Kind::Text && !text.contains(BLOB_IN_TEXTS) => {
+                return Err(BadInput::new(
+                    format!("{} is ambiguous: it may be a blob, or an object that is stored as a text", excerpt(text)),
+                    format!("--exact stores the text; for a blob, name the key {BLOB_IN_TEXTS}"),
+                ));
+            }
             Some(value) => {
-                if (kind == Kind::Text || cells.column.declared.contains("JSON")) && !text.contains(BLOB_IN_TEXTS) {
+                if cells.column.declared.contains("JSON") && !text.contains(BLOB_IN_TEXTS) {
                     cells.notes.add(if matches!(value, Value::Blob(_)) { Note::Blob } else { Note::Number }, text);
                 }
                 value

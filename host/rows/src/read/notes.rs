@@ -12,18 +12,16 @@ pub(super) enum Note {
     Date,
     /// A time's offset has got another form.
     Offset,
-    /// A text has become NULL.
+    /// An empty value in quotes has become NULL.
     Null,
     /// The word NULL has stayed a text.
     NullWord,
-    /// A text or an object has become a blob.
+    /// An object has become a blob.
     Blob,
     /// SQLite stores a text as a number.
     Number,
     /// A number has lost digits.
     Rounded,
-    /// A value between tabs has lost its quotes.
-    Quotes,
     /// A value between tabs has kept what may be an escape.
     Escape,
 }
@@ -45,10 +43,9 @@ impl Notes {
                 Note::Offset => "got an offset like +01:00 or Z, the forms that SQLite's functions read",
                 Note::Null => "became NULL",
                 Note::NullWord => "stayed a text; --null reads it as NULL",
-                Note::Blob => "became a blob; in JSON Lines --exact keeps such texts, and in CSV quotes do",
+                Note::Blob => "became a blob; a column of the type TEXT would keep the object",
                 Note::Number => "became a number, as the column's type has SQLite store it",
                 Note::Rounded => "became a real that has other digits; a column of texts would keep them",
-                Note::Quotes => "lost its quotes; --quoting none keeps them",
                 Note::Escape => {
                     "kept its backslashes; --quoting backslash reads them as PostgreSQL and MySQL mean them"
                 }

@@ -23,12 +23,23 @@ pub struct Options {
     pub dates: Vec<(Option<String>, DateOrder)>,
     /// Texts that stand for NULL.
     pub nulls: Vec<String>,
+    /// What to do with a `'` in CSV that may be the guard of an export.
+    pub guards: Option<Guards>,
     /// Whether a number that a spreadsheet has rounded is taken.
     pub allows_rounded: bool,
     /// Whether a record may end early. The missing values count as empty.
     pub allows_short_rows: bool,
     /// Whether values are taken as they are written, whatever their columns are meant to hold.
     pub is_exact: bool,
+}
+
+/// What happens to a leading `'` that an export would have added. No file shows whether an export did.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Guards {
+    /// It is removed.
+    Remove,
+    /// It is a part of the text.
+    Keep,
 }
 
 /// How the values of CSV have delimiters and line ends in them.

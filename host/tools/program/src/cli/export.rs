@@ -171,8 +171,8 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
     }
     if guarded > 0 {
         stderr_line(format_args!(
-            "note: a ' was put before {} that could be taken for something else, such as a formula; `telegraft import` \
-             removes it, and --exact leaves it out",
+            "note: a ' was put before {} that could be taken for something else, such as a formula; `telegraft import \
+             --guards remove` removes it, and --exact leaves it out",
             counted(guarded, "text")
         ));
     }

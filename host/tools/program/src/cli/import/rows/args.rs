@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use telegraft_proto::v1::import_rows::OnConflict;
-use telegraft_rows::{DateOrder, Decimal, Encoding, Format, Options, QuotingRules};
+use telegraft_rows::{DateOrder, Decimal, Encoding, Format, Guards, Options, QuotingRules};
 
 /// The options for CSV and JSON Lines.
 #[derive(Args, Clone, Debug, Default, PartialEq)]
@@ -46,6 +46,9 @@ pub struct RowsArgs {
     /// A text that stands for NULL, such as N/A. May be given several times
     #[arg(long = "null", value_name = "TEXT", allow_hyphen_values = true)]
     nulls: Vec<String>,
+    /// What to do with a ' in front of a text such as =1+1, which `telegraft export` adds for spreadsheets
+    #[arg(long, value_name = "WHAT")]
+    guards: Option<GuardsName>,
     /// Take numbers such as 1.23E+15, whose last digits a spreadsheet has dropped
     #[arg(long)]
     allow_rounded: bool,
@@ -53,7 +56,7 @@ pub struct RowsArgs {
     #[arg(long)]
     allow_short_rows: bool,
     /// Take values as they are written, whatever their columns' types are, and keep a ' in front of a text
-    #[arg(long, conflicts_with_all = ["decimal", "dates"])]
+    #[arg(long, conflicts_with_all = ["decimal", "dates", "guards"])]
     exact: bool,
     /// Set from the option that all kinds of files have.
     #[arg(skip)]
@@ -79,6 +82,12 @@ enum EncodingName {
     #[value(name = "windows-1252", aliases = ["cp1252", "latin1", "latin-1", "iso-8859-1"])]
     Windows1252,
     MacRoman,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum GuardsName {
+    Remove,
+    Keep,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
@@ -134,6 +143,18 @@ impl RowsArgs {
         self.format.map(|name| if name == FormatName::Csv { Format::Csv } else { Format::JsonLines })
     }
 
+    /// The first given flag that only CSV has a use for.
+    pub(super) fn flag_for_csv(&self) -> Option<&'static str> {
+        let flags = [
+            ("--delimiter", self.delimiter.is_some()),
+            ("--quoting", self.quoting.is_some()),
+            ("--no-header", self.no_header),
+            ("--guards", self.guards.is_some()),
+            ("--allow-short-rows", self.allow_short_rows),
+        ];
+        flags.into_iter().find(|(_, is_given)| *is_given).map(|(flag, _)| flag)
+    }
+
     pub(super) fn on_conflict(&self) -> OnConflict {
         match self.on_conflict {
             None => OnConflict::Unspecified,
@@ -160,6 +181,7 @@ impl RowsArgs {
             decimal: self.decimal.map(|sign| if sign == Sign::Point { Decimal::Point } else { Decimal::Comma }),
             dates: self.dates.clone(),
             nulls: self.nulls.clone(),
+            guards: self.guards.map(|name| if name == GuardsName::Remove { Guards::Remove } else { Guards::Keep }),
             allows_rounded: self.allow_rounded,
             allows_short_rows: self.allow_short_rows,
             is_exact: self.exact,

@@ -81,9 +81,17 @@ impl RowSource {
         args: &RowsArgs,
     ) -> Result<Self, ReadError> {
         let mut from = BufReader::new(from);
-        let format = detect_format(path, from.fill_buf()?)?;
+        let detected_format = detect_format(path, from.fill_buf()?)?;
+        let format = args.format().unwrap_or(detected_format);
+        if format == Format::JsonLines
+            && let Some(flag) = args.flag_for_csv()
+        {
+            let problem = format!("this is JSON Lines, and {flag} is only for CSV");
+            let advice = format!("leave {flag} out, or give --format csv");
+            return Err(Box::new(BadInput { line: 1, problem, advice, ..BadInput::default() }).into());
+        }
         let from: Box<dyn Read + Send> = Box::new(from);
-        let reader = Reader::new(from, args.format().unwrap_or(format), &columns(&table), &args.options())?;
+        let reader = Reader::new(from, format, &columns(&table), &args.options())?;
         Ok(Self { reader, table, last_number: 0, last_chain: [0; 32], ahead: None })
     }
 
