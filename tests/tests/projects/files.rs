@@ -431,3 +431,37 @@ async fn an_upload_in_parts_outlasts_throttling_and_a_lost_answer_to_its_complet
     ensure!(papers.server.rules().lost_post.is_none() && !papers.has(".part"));
     papers.hosts.cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_bytes_of_deleted_files_have_a_budget() -> Result<()> {
+    let papers = Papers::start_on(1).await?;
+    papers.edit("keep_deleted = \"1s\"", "quota = 4")?;
+    papers.run("deploy FOLDER").await?;
+    until("the quota", PATIENCE, async || expect(papers.offer(1, "name=a", "12345").await?, 429, "quota")).await?;
+    let until_used = async |bytes: u64| {
+        let used = format!("of which {bytes} bytes are used");
+        until(&used, PATIENCE, async || expect(papers.offer(1, "check=1048576", "").await?, 429, &used)).await
+    };
+    // Uploads that break off leave no bytes, so they use up nothing.
+    for _ in 0..5 {
+        let stream = begin_upload(&papers, 4).await?;
+        until_used(4).await?;
+        drop(stream);
+        until_used(0).await?;
+    }
+    for _ in 0..4 {
+        let file = papers.attach(1, "1234").await?;
+        expect(papers.call("docs", "Delete", &file).await?, 200, "{}")?;
+    }
+    expect(papers.offer(1, "name=a", "1").await?, 429, "deleted files still take 16 bytes")?;
+    expect(papers.offer(1, "check=1048576", "").await?, 429, "their budget")?;
+
+    papers.edit("quota = 4", "quota = 4\nkeep_deleted = \"1s\"")?;
+    papers.run("deploy FOLDER").await?;
+    until("the removal", PATIENCE, async || {
+        papers.backups_of("docs").into_iter().try_for_each(fs::remove_file)?;
+        expect(papers.offer(1, "name=a", "1").await?, 200, "sha256")
+    })
+    .await?;
+    papers.hosts.cluster.passed()
+}

@@ -85,6 +85,12 @@ impl FileTotals {
         states.into_iter().fold(0, |sum, state| self.bytes(state).saturating_add(sum))
     }
 
+    /// The size of the deleted files whose bytes may still be stored, with those that a rollback would attach again.
+    #[must_use]
+    pub fn deleted_bytes(&self) -> u64 {
+        self.bytes(FileState::Deleted).saturating_add(self.bytes(FileState::Kept))
+    }
+
     /// The logical bytes by which the rows have grown since `before`.
     pub(crate) fn grown_since(&self, before: &Self) -> i64 {
         self.rows().wrapping_sub(before.rows()).cast_signed().saturating_mul(ROW_BYTES.cast_signed())

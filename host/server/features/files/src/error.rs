@@ -29,14 +29,39 @@ pub enum TransferError {
     /// The body has stalled, or has not arrived within `attach_within`.
     #[error("the upload has taken too long: send the file again")]
     TooSlow,
-    /// Has the quota and its used part, in bytes.
-    #[error(
-        "the file exceeds the quota of {quota}, of which {1} bytes are used. Interrupted and unattached uploads may count \
-         until they expire (`attach_within`): try again after that, before you delete any file",
-        quota = format_size(*.0)
-    )]
-    OverQuota(u64, u64),
+    /// The machine has no room for the file.
+    #[error(transparent)]
+    OverQuota(#[from] QuotaExcess),
     /// The machine has too many uploads that wait.
     #[error("too many uploads are not attached: try again later")]
     TooMany,
+}
+
+/// Why a machine has no room for a file. All sizes are in bytes.
+#[derive(Debug, thiserror::Error)]
+pub enum QuotaExcess {
+    /// The file does not fit beside the machine's other files.
+    #[error(
+        "the file exceeds the quota of {}, of which {used_bytes} bytes are used. Interrupted and unattached uploads may \
+         count until they expire (`attach_within`): try again after that, before you delete any file",
+        format_size(*.quota)
+    )]
+    Files {
+        /// The machine's quota.
+        quota: u64,
+        /// The size of the files that count for it.
+        used_bytes: u64,
+    },
+    /// The deleted files, which wait for their removal, have used up their budget.
+    #[error(
+        "deleted files still take {deleted_bytes} bytes, and so have used up their budget of {}: try again when their bytes \
+         have been removed. `telegraft status` says what keeps them, and a larger `quota` raises the budget",
+        format_size(*.budget)
+    )]
+    DeletedFiles {
+        /// The budget.
+        budget: u64,
+        /// The size of the deleted files.
+        deleted_bytes: u64,
+    },
 }

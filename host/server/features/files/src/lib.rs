@@ -53,7 +53,7 @@ use telegraft_server_cluster::machines::{
 };
 
 pub use self::{
-    error::TransferError,
+    error::{QuotaExcess, TransferError},
     folders::{check_join, check_removal},
     probe::StorageProbe,
     state::Files,

@@ -26,6 +26,7 @@ use tokio::{
 use tonic::Code;
 
 use crate::{
+    error::{QuotaExcess, TransferError},
     spans,
     storage::{FilesRoot, LIST_TIMEOUT, split_location},
 };
@@ -66,14 +67,35 @@ impl TaskRunner {
 
     /// Gets a change applied.
     pub(crate) async fn change(&self, record: &MachineRecord, change: Change) -> Result<ChangedFiles, Refusal> {
-        let reply = self.run_on_voter(record, Task::Change(ChangeFiles { change: Some(change) })).await?;
-        reply.changed.ok_or_else(|| Refusal::defect("a change of files has no outcome"))
+        outcome_of(self.run_on_voter(record, Task::Change(ChangeFiles { change: Some(change) })).await?)
+    }
+
+    /// Gets a change applied, unless the machine's deleted files have `deleted_budget` bytes or more.
+    ///
+    /// The check is a read before the entry, and no rule of the log. So uploads that pass it at the same moment may all
+    /// begin, but only as far as the quota allows, which the entry checks.
+    pub(crate) async fn change_within_budget(
+        &self,
+        record: &MachineRecord,
+        change: Change,
+        deleted_budget: u64,
+    ) -> Result<ChangedFiles, TransferError> {
+        let task = Some(Task::Change(ChangeFiles { change: Some(change) }));
+        let reply = self.send_to_voter(record, FileTask { task, deleted_budget, ..FileTask::default() }).await?;
+        match reply.over_deleted_budget {
+            Some(deleted_bytes) => Err(QuotaExcess::DeletedFiles { budget: deleted_budget, deleted_bytes }.into()),
+            None => Ok(outcome_of(reply)?),
+        }
     }
 
     /// Has one of a machine's voters carry out a task.
     pub(crate) async fn run_on_voter(&self, record: &MachineRecord, task: Task) -> Result<FileTaskReply, Refusal> {
+        self.send_to_voter(record, FileTask { task: Some(task), ..FileTask::default() }).await
+    }
+
+    async fn send_to_voter(&self, record: &MachineRecord, task: FileTask) -> Result<FileTaskReply, Refusal> {
         let host = &self.host;
-        let task = FileTask { group: record.group, epoch: record.epoch, task: Some(task), ..FileTask::default() };
+        let task = FileTask { group: record.group, epoch: record.epoch, ..task };
         // The machine may have moved during a long upload.
         let mut voters =
             host.directory.current().machines.get(&record.group).map(|now| now.voters.clone()).unwrap_or_default();
@@ -108,7 +130,7 @@ impl TaskRunner {
 
     async fn carry_out(
         &self,
-        FileTask { group, epoch, task, backup_names }: FileTask,
+        FileTask { group, epoch, task, backup_names, deleted_budget }: FileTask,
     ) -> Result<FileTaskReply, Refusal> {
         let host = &self.host;
         let mut reply = FileTaskReply::default();
@@ -125,6 +147,12 @@ impl TaskRunner {
             (_, None) => return Err(not_ready()),
             (Task::Change(_), Some((_, record))) if record.awaits_copies => return Err(not_ready()),
             (Task::Change(change), Some((machine, _))) => {
+                if deleted_budget > 0 {
+                    let deleted_bytes = read(&machine, |reader| Ok(reader.file_totals().deleted_bytes())).await?;
+                    if deleted_bytes >= deleted_budget {
+                        return Ok(FileTaskReply { over_deleted_budget: Some(deleted_bytes), ..reply });
+                    }
+                }
                 reply.changed = Some(submit(&machine, epoch, change).await?);
             }
             (Task::Find(id), Some((machine, _))) => {
@@ -135,6 +163,10 @@ impl TaskRunner {
         }
         Ok(reply)
     }
+}
+
+fn outcome_of(reply: FileTaskReply) -> Result<ChangedFiles, Refusal> {
+    reply.changed.ok_or_else(|| Refusal::defect("a change of files has no outcome"))
 }
 
 async fn submit(machine: &Machine, epoch: u64, change: ChangeFiles) -> Result<ChangedFiles, Refusal> {

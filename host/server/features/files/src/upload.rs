@@ -16,7 +16,10 @@ use telegraft_object_store::{
 };
 use telegraft_ports::{Digest, free_bytes};
 use telegraft_proto::{
-    internal::{CommitFile, ExpireFiles, MachineRecord, ReserveFile, change_files::Change, changed_files::Outcome},
+    internal::{
+        ChangedFiles, CommitFile, ExpireFiles, ForgetFiles, MachineRecord, ReserveFile, change_files::Change,
+        changed_files::Outcome,
+    },
     v1::{FileStorage, Project},
 };
 use telegraft_server_base::{process::tasks::spawn_request_task, refusal::Refusal, telemetry::histogram::micros};
@@ -29,7 +32,7 @@ use tokio::{
 use tonic::body::Body;
 
 use crate::{
-    error::TransferError,
+    error::{QuotaExcess, TransferError},
     state::{Files, StorageOperation},
     storage::{self, DRAFT_SUFFIX, NO_KEY, STEP_TIMEOUT, with_step_timeout},
     tasks::TaskRunner,
@@ -42,6 +45,10 @@ const LINGER_TIME: Duration = Duration::from_secs(10);
 const DRAINED_BYTES_MAX: u64 = 512 << 10;
 /// Time limit for joining the parts of a file. Amazon says that this can take several minutes.
 const COMPLETION_TIMEOUT: Duration = Duration::from_mins(8);
+
+/// The budget for the bytes of a machine's deleted files, as a multiple of its quota. They wait for days until they are
+/// removed, so without a budget one user who keeps replacing a file could fill the storage.
+const DELETED_BUDGET_QUOTAS: u64 = 4;
 
 /// The body of an upload.
 pub struct UploadBody {
@@ -120,9 +127,9 @@ impl Upload {
             return Ok(());
         }
         // Like a reservation, this first frees the quota of what has expired.
-        let changed = TaskRunner::new(&self.machines).change(&self.record, Change::Expire(ExpireFiles {})).await?;
+        let changed = self.change_within_budget(Change::Expire(ExpireFiles {})).await?;
         if changed.used_bytes.saturating_add(self.offer.size) > self.storage.quota {
-            return Err(TransferError::OverQuota(self.storage.quota, changed.used_bytes));
+            return Err(QuotaExcess::Files { quota: self.storage.quota, used_bytes: changed.used_bytes }.into());
         }
         Ok(())
     }
@@ -162,13 +169,13 @@ impl Upload {
             quota_bytes: self.storage.quota,
             lasts_us: micros(time),
         };
-        self.change(Change::Reserve(reserve)).await?;
+        self.check_outcome(self.change_within_budget(Change::Reserve(reserve)).await?)?;
         let sent = timeout(time, self.write_object(&place, &id, body)).await.unwrap_or(Err(TransferError::TooSlow));
         let file = match sent {
             Ok(file) => file,
             Err(failed) => {
                 let _ = self.change(Change::Abandon(id.clone())).await;
-                spawn_request_task(async move { storage::remove(&place, &id).await });
+                self.remove_abandoned(place, id, &failed);
                 return Err(failed);
             }
         };
@@ -177,6 +184,22 @@ impl Upload {
         self.files.counts.uploaded_bytes.fetch_add(size, Relaxed);
         self.files.clear_failure(&self.project.name, StorageOperation::Upload);
         Ok(file)
+    }
+
+    /// Removes in the background what a failed upload has written.
+    ///
+    /// If the client has broken off, the row goes too, because its announced size would count as deleted bytes. After
+    /// other failures a write to the storage may still arrive, so the row stays for the rounds of removal.
+    fn remove_abandoned(&self, place: Location, id: String, failure: &TransferError) {
+        let has_broken_off = matches!(failure, TransferError::BrokeOff);
+        let tasks = TaskRunner::new(&self.machines);
+        let record = self.record.clone();
+        spawn_request_task(async move {
+            if storage::remove(&place, &id).await.is_ok() && has_broken_off {
+                // If this fails, a round removes the row.
+                let _ = tasks.change(&record, Change::Forget(ForgetFiles { ids: vec![id] })).await;
+            }
+        });
     }
 
     async fn open(&self) -> anyhow::Result<Location> {
@@ -240,10 +263,20 @@ impl Upload {
     }
 
     async fn change(&self, change: Change) -> Result<(), TransferError> {
-        let changed = TaskRunner::new(&self.machines).change(&self.record, change).await?;
+        self.check_outcome(TaskRunner::new(&self.machines).change(&self.record, change).await?)
+    }
+
+    async fn change_within_budget(&self, change: Change) -> Result<ChangedFiles, TransferError> {
+        let budget = self.storage.quota.saturating_mul(DELETED_BUDGET_QUOTAS);
+        TaskRunner::new(&self.machines).change_within_budget(&self.record, change, budget).await
+    }
+
+    fn check_outcome(&self, changed: ChangedFiles) -> Result<(), TransferError> {
         match changed.outcome() {
             Outcome::Done => Ok(()),
-            Outcome::OverQuota => Err(TransferError::OverQuota(self.storage.quota, changed.used_bytes)),
+            Outcome::OverQuota => {
+                Err(QuotaExcess::Files { quota: self.storage.quota, used_bytes: changed.used_bytes }.into())
+            }
             Outcome::TooMany => Err(TransferError::TooMany),
             Outcome::Gone => Err(TransferError::TooSlow),
         }
