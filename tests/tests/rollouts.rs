@@ -332,3 +332,14 @@ async fn a_rollback_returns_the_template_or_names_what_keeps_the_module() -> Res
     operator.until_all_have("1", &["t/new"]).await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollout_for_few_machines_pauses_too() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let operator = Operator::with_machines(&cluster, 0).await?;
+    let paused = operator.json("module activate FOLDER/2.wasm --machine t/* --pause-after-first").await?;
+    ensure!(paused["state"] == "paused" && paused["changed"] == 1, "{paused}");
+    let done = operator.json("rollout resume 1").await?;
+    ensure!(done["state"] == "done" && done["changed"] == 2, "{done}");
+    cluster.passed()
+}

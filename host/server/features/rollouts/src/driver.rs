@@ -139,7 +139,7 @@ async fn compile_on(turn: &RolloutTurn<'_>, id: NodeId) -> Option<String> {
 async fn run_canaries(turn: &RolloutTurn<'_>, rollout: &RolloutRecord, pending: &[u64]) -> Result<bool> {
     let surveyed = turn.worker.survey_all(&rollout.machines).await;
     let module = rollout.module.clone().unwrap_or_default();
-    let first = canaries::choose(pending, &surveyed, &module.digest);
+    let first = canaries::choose(pending, &surveyed, &module.digest, rollout.pause_after_first);
     if !first.is_empty() {
         if !enter_stage(turn, Stage::Trying, first.clone()).await? {
             return Ok(false);
