@@ -198,11 +198,6 @@ fn given_or_default<T: Copy>(given: &[T], default: &[T]) -> Vec<T> {
 }
 
 impl BenchArgs {
-    /// Whether the benchmark starts the cluster itself.
-    pub fn has_own_cluster(&self) -> bool {
-        self.own_cluster || self.comparison.is_some()
-    }
-
     pub(crate) fn scenario(&self) -> Scenario {
         self.scenario.unwrap_or(if self.machines.is_some() { Scenario::Many } else { Scenario::Stress })
     }

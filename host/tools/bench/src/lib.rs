@@ -82,9 +82,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Runs the load and prints the results.
 pub fn run(args: &BenchArgs, target: &Target, output: Output) -> Result<(), Failure> {
-    if !target.machine.is_empty() && (args.has_own_cluster() || args.scenario() == Scenario::Many) {
-        return Err(Failure::usage("this benchmark creates its own cluster or machines: leave --machine out"));
-    }
     let site = args.comparison.as_ref().map_or(&args.site, Comparison::site);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(site.threads.into()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::refused(format!("cannot start the async runtime: {error}")))?;

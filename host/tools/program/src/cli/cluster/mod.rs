@@ -189,13 +189,6 @@ the leader stays. A host that is stopped (SIGTERM, Ctrl-C) transfers its leaders
     TransferLeader(TransferArgs),
 }
 
-impl ClusterCommand {
-    /// Whether the command calls a host, rather than working only on files.
-    pub fn calls_hosts(&self) -> bool {
-        !matches!(self, Self::Recover(_) | Self::RecoveryFile(RecoveryFileArgs { new: true, .. }))
-    }
-}
-
 /// The argument of `telegraft cluster healing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {

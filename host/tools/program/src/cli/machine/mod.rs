@@ -231,11 +231,6 @@ async fn run_limits(target: &Target, args: &LimitsArgs, output: Output) -> Resul
         (limit.set)(&mut wanted, *value);
     }
     if many::is_prefix(&target.machine) {
-        if args.defaults {
-            return Err(Failure::usage(
-                "--defaults is about all new machines: leave --machine out. `telegraft template` is about those of a prefix",
-            ));
-        }
         let work = async |connection: Connection| {
             let (before, after) = change_limits(&connection, args, wanted).await?;
             let lines = match &after {

@@ -116,13 +116,7 @@ pub struct SetArgs {
 impl Prefix {
     /// The prefix, and a connection whose calls name no machine.
     async fn connect(&self, target: &Target) -> Result<(String, Connection), Failure> {
-        let machines = match (self.prefix.as_deref(), &*target.machine) {
-            (None, machines) | (Some(machines), "") => machines,
-            (Some(one), other) if one == other => one,
-            (Some(one), other) => {
-                return Err(Failure::usage(format!("name one prefix, not both {one:?} and {other:?}")));
-            }
-        };
+        let machines = self.prefix.as_deref().unwrap_or(&target.machine);
         if !is_prefix(machines) {
             return Err(Failure::usage("a template is for a prefix: write 'PREFIX*' in quotes, such as 'venue/*'"));
         }

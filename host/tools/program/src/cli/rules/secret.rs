@@ -147,9 +147,6 @@ pub async fn run(target: &Target, command: &SecretCommand, output: Output) -> Re
             let listed = listed.map_err(|status| Failure::from_read_status("getting the secrets", &status))?;
             return print_list(&listed.into_inner().secrets, output);
         }
-        SecretCommand::Reencrypt if !target.machine.is_empty() => {
-            return Err(Failure::usage("`secret reencrypt` is for the secrets of all machines: leave --machine out"));
-        }
         SecretCommand::Reencrypt => {
             let request = connection.request_within(ReencryptSecrets {}, REENCRYPT_TIMEOUT);
             let changed =
