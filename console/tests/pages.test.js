@@ -405,8 +405,8 @@ test("two people on different hosts see every message once and in order, while t
   await visit(page, "Cluster");
   await until(() => stage.call("telegraft.v1.Cluster/TransferLeader", { to: 1 }));
   await seen(row(card(page, "Hosts"), "Host 1"), "leader");
-  async function enter(name, host) {
-    const { token } = await stage.call("telegraft.v1.Access/CreateToken", { name, grants: ["write@main"] });
+  async function enter(name, host, grants) {
+    const { token } = await stage.call("telegraft.v1.Access/CreateToken", { name, grants });
     const own = await stage.open(host, "/ui/chat");
     await signIn(own, token);
     await button(own, "Enter").waitFor();
@@ -414,7 +414,9 @@ test("two people on different hosts see every message once and in order, while t
     await button(own, "Enter").click();
     return own;
   }
-  const [ada, bob] = [await enter("ada", stage.hosts[0]), await enter("bob", stage.hosts[1])];
+  const ada = await enter("ada", stage.hosts[0], ["write@main"]);
+  // A new chat is private, so only a caller who may act for others finds it.
+  const bob = await enter("bob", stage.hosts[1], ["admin@main"]);
   await button(ada, "New chat").click();
   await ada.getByLabel("Title").fill("Release");
   await confirm(ada, "Create");
