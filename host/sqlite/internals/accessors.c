@@ -78,6 +78,22 @@ void telegraft_require_statement_journal(Vdbe *statement) {
   statement->usesStmtJournal = 1;
 }
 
+static void set_code_of_kept_changes(Op *instructions, int instruction_count, int code) {
+  for (int address = 0; address < instruction_count; address++) {
+    if (telegraft_instruction(instructions, address).fails_without_undo) {
+      instructions[address].p1 = code;
+    }
+  }
+}
+
+/* A violated foreign key makes SQLite undo even such a statement, but then it replaces the code too. */
+void telegraft_set_code_of_kept_changes(Vdbe *statement, int code) {
+  set_code_of_kept_changes(statement->aOp, statement->nOp, code);
+  for (SubProgram *subprogram = statement->pProgram; subprogram != NULL; subprogram = subprogram->pNext) {
+    set_code_of_kept_changes(subprogram->aOp, subprogram->nOp, code);
+  }
+}
+
 _Bool telegraft_is_result_stored(const sqlite3_context *call) {
   /* A call has no program only while the planner estimates its value. */
   if (call->pVdbe == NULL) {
@@ -233,6 +249,10 @@ void telegraft_forget_registers(const struct TelegraftFrame *frame) {
 
 const Vdbe *telegraft_changing_statement(const sqlite3 *connection) {
   return connection->pPreUpdate->v;
+}
+
+int telegraft_new_row_register(const sqlite3 *connection) {
+  return connection->pPreUpdate->iNewReg;
 }
 
 struct TelegraftKey telegraft_new_key(const sqlite3 *connection, int cursor_number, int register_number) {

@@ -54,6 +54,8 @@ struct TelegraftInstruction telegraft_instruction(const struct VdbeOp *instructi
 
 /* Makes a statement keep the old pages with which SQLite undoes it after an error. */
 void telegraft_require_statement_journal(struct Vdbe *statement);
+/* Makes the statement fail with this extended code exactly if SQLite keeps its changes, for the conflict clause FAIL. */
+void telegraft_set_code_of_kept_changes(struct Vdbe *statement, int code);
 
 /* Whether the result of this call is stored: in an index, as its condition, or as a generated column. */
 _Bool telegraft_is_result_stored(const struct sqlite3_context *call);
@@ -139,6 +141,8 @@ struct TelegraftKey {
 
 /* The statement that changes the row. */
 const struct Vdbe *telegraft_changing_statement(const struct sqlite3 *connection);
+/* The register with the new row: the second operand of its Insert, or the third one of the Delete of an UPDATE. */
+int telegraft_new_row_register(const struct sqlite3 *connection);
 /* The key in this register, if this cursor is open on an index of the changed row's table, and not on that table. */
 struct TelegraftKey telegraft_new_key(const struct sqlite3 *connection, int cursor_number, int register_number);
 

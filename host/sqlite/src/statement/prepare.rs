@@ -80,7 +80,11 @@ impl<'d> PreparedStatement<'d> {
         context.check_steps()?;
         let (compiled, planning) = compile_counting_plans(context, sql);
         context.charge(planning);
-        context.check_steps()?;
+        if context.steps_left() < 0 {
+            // In the cache, its planning would be free the next time, but only on the replicas that still have it.
+            compiled.into_iter().for_each(CachedStatement::discard);
+            return Err(context.steps_exceeded());
+        }
         let statement = compiled.map_err(|e| match e.sqlite_error_code() {
             Some(ErrorCode::TooBig) => {
                 let why = format!("the statement's text has {} bytes: at most {SQL_BYTES_MAX}", sql.len());
