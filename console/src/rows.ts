@@ -1,4 +1,4 @@
-// Values of SQLite as text and as SQL, and results as CSV.
+// Values of SQLite as text and as SQL, and the rows of a result.
 
 import type { SelectedRows, SqlValue } from "../generated/telegraft/v1/telegraft_pb";
 import { hex } from "./format";
@@ -25,13 +25,4 @@ export function rowsOf({ columns, values }: Pick<SelectedRows, "columns" | "valu
   return Array.from({ length: width && values.length / width }, (_, row) =>
     values.slice(row * width, (row + 1) * width),
   );
-}
-
-/** RFC 4180. NULL is an empty field. A text that a spreadsheet would run as a formula gets an apostrophe before it. */
-export function csvOf(result: SelectedRows) {
-  const quoted = (text: string) => `"${text.replace(/^[=+\-@\t\r]/, "'$&").replaceAll('"', '""')}"`;
-  const field = (value: SqlValue) => (value.value.case === "text" ? quoted(value.value.value) : (textOf(value) ?? ""));
-  return [result.columns.map(quoted), ...rowsOf(result).map((row) => row.map(field))]
-    .map((row) => `${row.join(",")}\r\n`)
-    .join("");
 }

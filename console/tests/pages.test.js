@@ -160,7 +160,7 @@ test("SQL reads the newest state and an earlier one, and its result is a CSV fil
     .fill(`SELECT 'a "b", c' AS text, '=1+1' AS formula, NULL AS absent, -9007199254740993 AS large, x'00ff' AS blob`);
   await page.keyboard.press("Control+Enter");
   const [download] = await Promise.all([page.waitForEvent("download"), button(page, "Download CSV").click()]);
-  const expected = `"text","formula","absent","large","blob"\r\n"a ""b"", c","'=1+1",,-9007199254740993,x'00ff'\r\n`;
+  const expected = `"text","formula","absent","large","blob"\n"a ""b"", c","'=1+1",,-9007199254740993,x'00ff'\n`;
   assert.equal(readFileSync(await download.path(), "utf8"), expected);
 });
 

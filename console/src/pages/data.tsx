@@ -4,12 +4,14 @@ import { useMemo, useState } from "preact/hooks";
 
 import { Consistency, Machines, type SelectedRows, type SqlValue } from "../../generated/telegraft/v1/telegraft_pb";
 import { unary } from "../connect";
+import { announce } from "../dialogs";
+import { downloadCsv } from "../download";
 import { count, counted, duration } from "../format";
 import { Card, Empty, Failure, Field, Heading, Payload, Table, submitted, type Column } from "../parts";
-import { csvOf, rowsOf, textOf } from "../rows";
+import { rowsOf, textOf } from "../rows";
 import { ask, target } from "../session";
 import { useAction, useLoad } from "../store";
-import { Filter, ROWS, editRow, statementOf, type Browsed } from "./table";
+import { Filter, ROWS, allRowsOf, editRow, statementOf, type Browsed } from "./table";
 
 const CELL_CHARACTERS = 80;
 /** An earlier state is rebuilt from a snapshot and the log. */
@@ -25,15 +27,8 @@ export function Cell({ value }: { value: SqlValue }) {
   );
 }
 
-function download(name: string, text: string) {
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob([text], { type: "text/csv" }));
-  link.download = name;
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
-}
-
 interface Answer {
+  sql: string;
   result: SelectedRows;
   tookUs: number;
   /** The table whose page it is, and whether that has the newest state. */
@@ -43,6 +38,7 @@ interface Answer {
 
 function Result({
   machine,
+  sql,
   result,
   tookUs,
   browsed,
@@ -63,6 +59,11 @@ function Result({
   const hasMore = browsed ? rows.length === ROWS || (result.truncated && rows.length > 0) : first + ROWS < rows.length;
   const turn = (rows: number) =>
     browsed ? show({ ...browsed, offset: Math.max(0, offset + rows) }) : setFirst(first + rows);
+  const download = useAction();
+  async function saveCsv() {
+    const file = await downloadCsv(machine, browsed ? allRowsOf(browsed) : { sql });
+    announce(`The file has ${counted(file.rows, "row")} at index ${count(file.index)}.`);
+  }
   return (
     <Card
       title="Result"
@@ -83,12 +84,18 @@ function Result({
               </button>
             </>
           )}
-          <button onClick={() => download(`${machine.replaceAll("/", "-")}-${result.index}.csv`, csvOf(result))}>
+          <button
+            disabled={!isNewest}
+            title={isNewest ? undefined : "For an earlier index, use telegraft sql --csv --at-index"}
+            aria-busy={download.busy}
+            onClick={() => download.run(saveCsv)}
+          >
             Download CSV
           </button>
         </>
       }
     >
+      <Failure error={download.error} />
       <Table key={first} label="Rows" rows={rows.slice(first, first + ROWS)} columns={columns} empty="No rows." />
     </Card>
   );
@@ -114,7 +121,7 @@ export function DataPage({ machine }: { machine: string }) {
               atIndex: BigInt(Number(at)),
             })
           : await ask(Machines.method.select, { machine, sql, consistency: Consistency.LINEARIZABLE });
-        setAnswer({ result, browsed, isNewest: !at, tookUs: (performance.now() - begun) * 1000 });
+        setAnswer({ sql, result, browsed, isNewest: !at, tookUs: (performance.now() - begun) * 1000 });
       } catch (error) {
         setAnswer(undefined);
         throw error;

@@ -3,6 +3,7 @@
 import { Data } from "../../generated/telegraft/v1/data_pb";
 import type { SqlValue } from "../../generated/telegraft/v1/telegraft_pb";
 import { announce, confirm } from "../dialogs";
+import type { ExportedRows } from "../download";
 import { count } from "../format";
 import { Field, submitted, type Values } from "../parts";
 import { literalOf, quotedName, quotedText, textOf } from "../rows";
@@ -38,6 +39,11 @@ export function statementOf(browsed: Browsed) {
   ]
     .filter(Boolean)
     .join("\n");
+}
+
+/** The rows of all pages. */
+export function allRowsOf({ table, where }: Browsed): ExportedRows {
+  return where ? { sql: `SELECT * FROM ${quotedName(table)} WHERE ${where}` } : { table };
 }
 
 const TESTS = ["contains", "=", "!=", "<", ">", "is NULL"];
