@@ -134,8 +134,16 @@ pub enum ClusterFeature {
     /// The cluster stores keys of the hosts' configuration.
     StoredConfiguration,
 
+    /// `ClientRequest` and `ClientQuery` take JSON. Earlier releases would run such a call with an empty request.
+    JsonCalls,
     /// Segments of the archived log record the outcomes of their entries. Earlier releases cannot read those segments.
     ArchivedOutcomes,
+    /// Machines track the request ids of clients whose writes have only a session.
+    TrackedClients,
+    /// A leader records each attempt of an HTTP call with limited attempts in the log, before it sends the request.
+    RecordedAttempts,
+    /// A machine skips only the limits that a template has uncovered, and not all limits that are as old.
+    UncoveredLimits,
 }
 
 impl ClusterFeature {
@@ -200,7 +208,11 @@ impl ClusterFeature {
             | Self::ManagedCertificates
             | Self::FirstAttempts
             | Self::StoredConfiguration => 13,
-            Self::ArchivedOutcomes => 14,
+            Self::JsonCalls
+            | Self::ArchivedOutcomes
+            | Self::TrackedClients
+            | Self::RecordedAttempts
+            | Self::UncoveredLimits => 14,
         }
     }
 

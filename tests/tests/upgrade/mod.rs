@@ -4,6 +4,7 @@
 mod builds;
 mod deployed;
 mod indexes;
+mod json_calls;
 mod killed;
 mod locations;
 mod managed;

@@ -2,6 +2,18 @@
 
 use telegraft_directory::ClusterFeature;
 use telegraft_server_base::refusal::{Cause, Refusal};
+use telegraft_server_member::host::state::HostState;
+
+/// Refuses a request if the cluster lacks a feature level. If this host's directory says so, asks a majority first,
+/// because it may be behind. `things` names what was requested, in the plural.
+pub async fn require_level(host: &HostState, level: u32, things: &str) -> Result<(), Refusal> {
+    let has_level = || host.directory.current().level >= level;
+    if has_level() || (host.confirmations.confirm().await.is_some() && has_level()) {
+        return Ok(());
+    }
+    let message = format!("{things} need all hosts of the cluster to run this version: finish the upgrade first");
+    Err(Refusal::new(Cause::PreconditionFailed, message))
+}
 
 /// Refuses a request that needs `feature`, unless a cluster of `cluster_level` has it. `what` names the request in the
 /// message, such as "shrinking a machine".

@@ -34,6 +34,8 @@ use telegraft_server_base::{
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::writes::WriteRouter;
 
+use crate::levels::require_level;
+
 /// Maximum length of a record's details, in bytes.
 const DETAIL_BYTES_MAX: usize = 256;
 /// Number of permissions below feature level 10.
@@ -101,20 +103,9 @@ impl Requester<'_> {
         self.require_feature(ClusterFeature::Rules, "settings, destinations, secrets and grants of machines").await
     }
 
-    /// Refuses a request if the cluster lacks a feature. If this host's directory says so, asks a majority first,
-    /// because it may be behind. `things` names what was requested, in the plural.
+    /// Refuses a request if the cluster lacks a feature; see [`require_level`].
     pub async fn require_feature(&self, feature: ClusterFeature, things: &str) -> Result<(), Refusal> {
-        self.require_level(feature.level(), things).await
-    }
-
-    /// Like [`Self::require_feature`], for a feature level.
-    async fn require_level(&self, level: u32, things: &str) -> Result<(), Refusal> {
-        let has_level = || self.host.directory.current().level >= level;
-        if has_level() || (self.host.confirmations.confirm().await.is_some() && has_level()) {
-            return Ok(());
-        }
-        let message = format!("{things} need all hosts of the cluster to run this version: finish the upgrade first");
-        Err(Refusal::new(Cause::PreconditionFailed, message))
+        require_level(self.host, feature.level(), things).await
     }
 
     /// Refuses templates, and webhooks of prefixes, while some hosts of the cluster do not know them.
@@ -161,7 +152,8 @@ impl Requester<'_> {
         }
         for permission in Permission::LISTED.into_iter().filter(|one| one.level() > 0) {
             if record.permissions.iter().any(|name| name == permission.name()) {
-                self.require_level(permission.level(), &format!("roles with the permission `{permission}`")).await?;
+                require_level(self.host, permission.level(), &format!("roles with the permission `{permission}`"))
+                    .await?;
             }
         }
         // Hosts of an earlier release allow a shorter list, and would decide differently.

@@ -15,6 +15,7 @@ use prost_reflect::{
     prost_types::{self, value::Kind},
 };
 use serde_json::{Number, Value};
+use telegraft_directory::ClusterFeature;
 use telegraft_proto::v1::CallReply;
 use telegraft_server_access::who::Who;
 use telegraft_server_base::{
@@ -22,6 +23,7 @@ use telegraft_server_base::{
     refusal::{AppliedStatus, Cause, Refusal},
 };
 use telegraft_server_cluster::{
+    levels::require_level,
     machines::{Machines, calls::check_form},
     modules::{descriptors, json},
 };
@@ -58,7 +60,8 @@ impl JsonCall<'_> {
     ///
     /// # Errors
     ///
-    /// Fails if the call has a payload already, if the module lacks the method, or if the JSON does not match it.
+    /// Fails if the call has a payload already, if the module lacks the method, or if the JSON does not match it. Also
+    /// fails during an upgrade: the client's next call might reach an older host, which would drop the JSON unnoticed.
     pub async fn convert_request(
         self,
         json: Bytes,
@@ -70,6 +73,7 @@ impl JsonCall<'_> {
         }
         check_form(&self.machines.host, self.method, payload.len())?;
         let started_at = Instant::now();
+        require_level(&self.machines.host, ClusterFeature::JsonCalls.level(), "calls with `json`").await?;
         let (method, request) = match self.encode(json.clone(), false, *timeout).await {
             // The call may fit a newer module, which the replica has not activated yet.
             Err(Refusal { cause: Cause::NotServed | Cause::BadCall, .. }) => self.encode(json, true, *timeout).await?,
