@@ -12,7 +12,7 @@ use telegraft_proto::{
     ON_STREAM,
     internal::{Caller, caller::Kind},
 };
-use telegraft_sqlite::{Database, Stamp};
+use telegraft_sqlite::{Database, Stamp, on_large_stack};
 use wasmtime::{
     PoolConcurrencyLimitError, Store, Trap, WasmBacktrace,
     component::{ComponentExportIndex, Func, Instance, Lower, TypedFunc},
@@ -492,8 +492,11 @@ pub fn describe(
     if let Some(cached) = prepared.description(limits) {
         return Ok(with_service(cached));
     }
-    let described = Guest::instantiate(prepared, limits, label("module", "(describe)"), Some(INSPECTION_FUEL))
-        .and_then(|mut guest| guest.describe());
+    // An upload is inspected on an ordinary thread, whose stack is less than a guest and its allocator may use.
+    let described = on_large_stack(|| {
+        Guest::instantiate(prepared, limits, label("module", "(describe)"), Some(INSPECTION_FUEL))
+            .and_then(|mut guest| guest.describe())
+    });
     Ok(match described {
         Ok(description) => {
             check_description(&description).and_then(|()| with_service(description)).inspect(|(cached, _)| {

@@ -1,11 +1,11 @@
 //! The depth at which a recursion ends is a result, so every build for one kind of processor must find the same.
 //! `make optimized-check` runs this test with the optimized one, also under an emulator.
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use telegraft_proto::v1::{ReadCall, WriteCall};
 use telegraft_tests::{
     client::HostClient,
-    cluster::{Cluster, Plan},
+    cluster::{Cluster, Plan, upload_once},
     polling::PATIENCE,
 };
 
@@ -51,5 +51,22 @@ async fn a_recursion_ends_at_the_recorded_depth_also_if_it_runs_sql_there() -> R
     let depths = [deepest(host, true, 0).await?, deepest(host, true, 1).await?, deepest(host, true, 2).await?];
     assert!(depths[0] - depths[1] < 8 && depths[0] - depths[2] < 8, "{depths:?}");
     assert_eq!(depths, if is_arm { [16377; 3] } else { [16378; 3] });
+    cluster.passed()
+}
+
+/// A guest's allocator has a stack of its own, so the two together are as large as the stack of an ordinary thread.
+#[tokio::test]
+async fn an_upload_survives_a_description_that_fills_its_own_stack_and_that_of_its_allocator() -> Result<()> {
+    let deep_select = "(global.set $selects (i32.const 1)) (call $down (i32.const 16370))";
+    let endless_recursion = "(call $down (i32.const -1))";
+    let text = include_str!("depth.wat")
+        .replace(r#"#describe") (result i32)"#, &format!(r#"#describe") (result i32) {deep_select}"#))
+        .replace(
+            "(param i32 i32 i32 i32) (result i32)",
+            &format!("(param i32 i32 i32 i32) (result i32) {endless_recursion}"),
+        );
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Default::default() }).await?;
+    let refusal = upload_once(cluster.client(1)?, "", &component_of(&text)).await.err().context("it was accepted")?;
+    ensure!(refusal.message().contains("call stack is exhausted"), "{refusal}");
     cluster.passed()
 }

@@ -9,7 +9,7 @@ use std::{cell::Cell, collections::BTreeMap, path::Path};
 
 use telegraft_ports::{CallAbort, MachineFault};
 use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
-use telegraft_sqlite::{Database, Trace, Value};
+use telegraft_sqlite::{Database, Trace, Value, on_large_stack};
 use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
 use super::{
@@ -359,6 +359,15 @@ impl<'a> MigrationComparison<'a> {
     /// Runs a module's `init`, and returns the database, unless it is lost, with the statements that were not a
     /// `SELECT`.
     fn trace_init(
+        &self,
+        database: Box<Database>,
+        module: &PreparedModule,
+        from_schema: Option<u32>,
+    ) -> Result<(Option<Box<Database>>, Statements), MachineFault> {
+        on_large_stack(|| self.trace_init_on_this_stack(database, module, from_schema))
+    }
+
+    fn trace_init_on_this_stack(
         &self,
         mut database: Box<Database>,
         module: &PreparedModule,

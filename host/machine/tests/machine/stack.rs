@@ -80,3 +80,15 @@ fn a_chain_of_generated_columns_does_not_end_the_stack_of_a_thread_that_opens_th
         rig.receive(&rig.take_as_sent()).unwrap();
     });
 }
+
+#[test]
+fn a_migration_that_recurses_without_end_does_not_end_the_stack_of_a_dry_run() {
+    // Function 11 is `init` itself.
+    let init_text =
+        "(drop (call 11 (local.get 0) (local.get 1) (local.get 2) (local.get 3) (local.get 4) (local.get 5)))";
+    let recursing = Probe { version: "2.0.0", schema: 2, init_text, ..PROBE };
+    let logged = LoggedRig::probe();
+    compiler().inspect(&recursing.build()).unwrap();
+    let refusal = on_small_stack(move || logged.dry_run(&recursing).unwrap().activation.refused).unwrap();
+    assert!(refusal.message().contains("call stack is exhausted"), "{refusal:?}");
+}
