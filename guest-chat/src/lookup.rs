@@ -106,7 +106,7 @@ pub fn find_chats(cx: &Query<'_>, request: FindChatsRequest) -> Result<ChatList,
     let page = Page::new(&[b"chat.v1.Chat/FindChats", user.as_bytes(), request.words.as_bytes()]);
     let before = read_cursor(&page, &request.page_token)?;
     mode::require_self(cx, &user)?;
-    let sql = if mode::is_on(cx)? { PUBLIC_CHATS } else { ALL_CHATS };
+    let sql = if mode::is_confined(cx)? { PUBLIC_CHATS } else { ALL_CHATS };
     let searched = if words.is_some() { SEARCHED_PER_PAGE } else { limit };
     let rows = cx.query_as(sql, params![user, before, searched + 1])?;
     Ok(chat_page(rows, searched, limit, &page, words))

@@ -6,6 +6,7 @@ use crate::{
     alarms::{self, EXPIRE},
     checks, events,
     members::Member,
+    mode,
     proto::{chat_event::What, *},
     rules,
 };
@@ -92,9 +93,9 @@ pub fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<Sen
     let written = cx.execute(
         "INSERT INTO messages (chat, time_us, entry, id, sender, content) \
          SELECT chat, ?3, ?4, ?5, user, ?6 FROM members WHERE user = ?1 AND chat = ?2 \
-         AND (name = ?7 OR NOT EXISTS (SELECT 1 FROM self_only)) \
+         AND (name = ?7 OR (?8 AND NOT EXISTS (SELECT 1 FROM self_only))) \
          AND NOT EXISTS (SELECT 1 FROM rules WHERE chat = ?2 AND (rate_messages OR expire_after_us))",
-        params![sender, chat, time_us, entry, id, request.content, cx.caller().principal],
+        params![sender, chat, time_us, entry, id, request.content, cx.caller().principal, mode::is_exempt(cx)],
     )?;
     if written == 0 {
         send_by_rules(cx, &request, &mut message)?;

@@ -26,7 +26,7 @@ pub const MIGRATIONS: &[Migration] = &[
         "CREATE TABLE messages (chat BLOB NOT NULL, time_us INTEGER NOT NULL, entry INTEGER NOT NULL, id BLOB NOT NULL, \
      sender BLOB NOT NULL, content TEXT NOT NULL, PRIMARY KEY (chat, time_us, entry)) WITHOUT ROWID",
     ]),
-    // This table has a row while users act only as themselves; see `mode.rs`.
+    // This table has a row while no caller may act as another user; see `mode.rs`.
     Migration::new(&["CREATE TABLE self_only (enabled INTEGER NOT NULL PRIMARY KEY) WITHOUT ROWID"])
         .down(&["DROP TABLE self_only"]),
     // These tables have rows only for what is not the default. The older tables stay as they are, so neither direction

@@ -37,7 +37,7 @@ fn is_indexed(cx: &Query<'_>) -> Result<bool, Failure> {
 
 /// Creates or drops the index. Returns whether that has changed anything.
 pub fn set_indexed(cx: &Command<'_>, indexed: bool) -> Result<bool, Failure> {
-    if mode::is_on(cx)? {
+    if mode::is_confined(cx)? {
         cx.require_role("admin")?;
     }
     let changed = is_indexed(cx)? != indexed;

@@ -492,7 +492,7 @@ fn a_downgrade_to_schema_3_keeps_messages_roles_and_alarms() {
 fn a_subscription_that_is_checked_again_has_its_own_caller() {
     let mut world = World::new();
     let subscribers = ["ada", "bob"].map(|name| {
-        world.machine.call_as(Caller::token("ada"));
+        world.machine.call_as(Caller::token("ada").with_role("impersonator"));
         world.subscribe(name, "").unwrap()
     });
     world.machine.call_as(Caller::token("root").with_role("admin"));

@@ -295,13 +295,21 @@ async fn a_module_knows_who_writes_and_who_reads_through_any_host() -> Result<()
     let mode = r#"SetMode {"selfOnly":true}"#;
     // Only the roles for the machine that is called count.
     refused(&call(2, &bob, mode).await?, &["PERMISSION_DENIED", "REJECTED"])?;
-    call(2, ADMIN, mode).await?.json()?;
     let created = call(3, &ada, r#"CreateUser {"name":"ada"}"#).await?.json()?;
     let read = format!(r#"GetMessages {{"userId":{}}}"#, created["reply"]["userId"]);
     for host in 1..=3 {
         refused(&call(host, &bob, r#"CreateUser {"name":"eve"}"#).await?, &["PERMISSION_DENIED", "REJECTED"])?;
         refused(&call(host, &bob, &read).await?, &["PERMISSION_DENIED", "REJECTED"])?;
         call(host, &ada, &read).await?.json()?;
+    }
+    closed.json(1, ADMIN, "role set impersonator").await?;
+    let backend = closed.token("backend --role write@chat --role impersonator@chat").await?;
+    for token in [ADMIN, &backend] {
+        call(1, token, &read).await?.json()?;
+    }
+    call(2, ADMIN, mode).await?.json()?;
+    for token in [ADMIN, &backend] {
+        refused(&call(2, token, &read).await?, &["PERMISSION_DENIED", "REJECTED"])?;
     }
     closed.cluster.passed()
 }

@@ -221,7 +221,11 @@ fn the_slow_lane_hears_of_changes_only_while_it_has_reads() {
 }
 
 fn caller(name: &str) -> Caller {
-    let roles = if name == "root" { vec!["admin".to_owned()] } else { Vec::new() };
+    let roles = match name {
+        "root" => vec!["admin".to_owned()],
+        "eve" => vec!["impersonator".to_owned()],
+        _ => Vec::new(),
+    };
     Caller { principal: name.to_owned(), kind: Kind::Token.into(), roles, ..Caller::default() }
 }
 
