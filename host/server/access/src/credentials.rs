@@ -45,6 +45,9 @@ const RECOVERY_PROOF: &str = "recovery-file";
 pub const LOGIN_PROOF: &str = "login";
 /// Minimum length of the admin token, in bytes. Nothing but its length keeps it from being guessed.
 const ADMIN_TOKEN_BYTES_MIN: usize = 24;
+/// The schemes of authentication that a browser uses by itself when a proxy asks for them. Any other scheme is a
+/// client's mistake, which gets a clear refusal.
+const PROXY_SCHEMES: [&str; 4] = ["basic", "digest", "negotiate", "ntlm"];
 
 /// Creates the text of a token, with 256 random bits.
 pub fn new_token() -> String {
@@ -61,6 +64,17 @@ pub fn now_us() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
 }
 
+/// The header `authorization` of a request, unless it is meant for a proxy. A browser adds a proxy's password to each
+/// request, so that password must neither get a visitor refused nor hide a login.
+pub fn own_authorization(headers: &HeaderMap) -> Option<&HeaderValue> {
+    headers.get_all(AUTHORIZATION).iter().find(|value| !is_for_proxy(value))
+}
+
+fn is_for_proxy(authorization: &HeaderValue) -> bool {
+    let scheme = authorization.as_bytes().split(|byte| *byte == b' ').next().unwrap_or_default();
+    PROXY_SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known.as_bytes()))
+}
+
 /// What a caller presents. A token takes precedence, so that a gateway with a certificate can pass its users' tokens.
 #[derive(Clone, Default)]
 pub struct Credentials {
@@ -72,7 +86,7 @@ pub struct Credentials {
 impl Credentials {
     /// The credentials of a call.
     pub fn from_request(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
-        Self { authorization: headers.get(AUTHORIZATION).cloned(), certificate: certificate.cloned() }
+        Self { authorization: own_authorization(headers).cloned(), certificate: certificate.cloned() }
     }
 
     /// Whether the caller presents nothing.
@@ -231,7 +245,7 @@ impl Authenticator {
                 Ok(Some(identity))
             };
         }
-        // An open host ignores credentials that are meant for others, such as a proxy.
+        // An open host ignores the tokens of others, such as a proxy.
         if credentials.authorization.is_some() && self.is_required() {
             let is_bearer = credentials.token().is_some();
             return Err(refuse(if is_bearer {

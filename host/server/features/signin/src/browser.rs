@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header, request::Parts, uri::Authority};
 use serde_json::Value;
+use telegraft_server_access::credentials::own_authorization;
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_outside::{
     client::Url,
@@ -91,11 +92,7 @@ pub fn own_origin(head: &Parts) -> Result<String, Refusal> {
 /// The token in the cookie of a request for a route, if it comes from the project's own page and has no other
 /// credentials.
 pub fn login_for_route(head: &Parts) -> Option<&str> {
-    if is_same_origin(head) && !head.headers.contains_key(header::AUTHORIZATION) {
-        cookie(head, LOGIN_COOKIE)
-    } else {
-        None
-    }
+    if is_same_origin(head) && own_authorization(&head.headers).is_none() { cookie(head, LOGIN_COOKIE) } else { None }
 }
 
 /// Keeps caches from giving a response to another user. They do that by themselves only for `Authorization` (RFC 9111,
