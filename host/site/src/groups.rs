@@ -3,6 +3,8 @@
 //! A login does not have its groups, only its address and the claims that groups ask for. Each call finds the groups by
 //! the project's present rules, so a user loses a role as soon as the rules change.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 use telegraft_proto::v1::{SignInRules, UserGroup};
 
@@ -60,15 +62,73 @@ fn all_claims(rules: &SignInRules) -> impl Iterator<Item = &String> {
     rules.groups.iter().flat_map(|group| &group.claims)
 }
 
-/// Some providers send a list with one item as that item, so both forms count.
+/// Some providers send a list with one item as that item, so both forms count. Others send roles as the keys of an
+/// object, as Zitadel does.
 fn has_value(value: &Value, wanted: &str) -> bool {
     match value {
         Value::String(text) => text == wanted,
         Value::Bool(flag) => wanted.parse::<bool>() == Ok(*flag),
         Value::Number(number) => wanted.parse::<i64>().is_ok_and(|wanted| number.as_i64() == Some(wanted)),
         Value::Array(items) => items.iter().any(|item| has_value(item, wanted)),
-        Value::Null | Value::Object(_) => false,
+        Value::Object(entries) => entries.get(wanted).is_some_and(affirms_key),
+        Value::Null => false,
     }
+}
+
+/// Whether the value of an object's key says that the user has what the key names. A text or a number may as well
+/// deny it, as in `{"admin": "no"}`.
+fn affirms_key(value: &Value) -> bool {
+    match value {
+        Value::Bool(flag) => *flag,
+        Value::Object(_) => true,
+        Value::Array(items) => !items.is_empty(),
+        Value::Null | Value::String(_) | Value::Number(_) => false,
+    }
+}
+
+/// Whether a claim has a form in which it could match some rule. An empty list or object has: its user has no roles.
+fn is_comparable(value: &Value) -> bool {
+    match value {
+        Value::String(_) | Value::Bool(_) => true,
+        Value::Number(number) => number.is_i64(),
+        Value::Array(items) => items.is_empty() || items.iter().any(is_comparable),
+        Value::Object(entries) => {
+            entries.is_empty() || entries.values().any(|one| one.is_boolean() || affirms_key(one))
+        }
+        Value::Null => false,
+    }
+}
+
+/// A claim of a group that a user's statements cannot match, whichever value the group asks for.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnusableClaim<'r> {
+    /// The name of the group.
+    pub group: &'r str,
+    /// The name of the claim.
+    pub claim: &'r str,
+    /// What is wrong, for operators.
+    pub reason: &'static str,
+}
+
+/// The claims that groups ask of a `provider`'s user, and that are missing or cannot be compared. Such a user looks
+/// like one without the role, so only this tells an operator of a misspelled name or a missing scope.
+pub fn unusable_claims<'r, 'v>(
+    rules: &'r SignInRules,
+    provider: &str,
+    value_of: impl Fn(&str) -> Option<&'v Value>,
+) -> BTreeSet<UnusableClaim<'r>> {
+    let mut unusable = BTreeSet::new();
+    for group in rules.groups.iter().filter(|group| group.provider.is_empty() || group.provider == provider) {
+        for (claim, _) in group.claims.iter().filter_map(|rule| rule.split_once('=')) {
+            let reason = match value_of(claim) {
+                None => "the provider has not sent it",
+                Some(value) if !is_comparable(value) => "it is no value, list of values, or object with roles as keys",
+                Some(_) => continue,
+            };
+            unusable.insert(UnusableClaim { group: &group.name, claim, reason });
+        }
+    }
+    unusable
 }
 
 /// Checks all groups, apart from the form and the reach of their grants.
@@ -129,13 +189,22 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_matches_as_a_whole_value_or_as_an_item_of_a_list() {
+    fn a_claim_matches_as_a_whole_value_an_item_of_a_list_or_a_key() {
         for (claim, value, matches) in [
             ("a=staff", json!("staff"), true),
             ("a=staff", json!(["guests", 7, "staff"]), true),
             ("a=cn=staff,dc=a", json!(["cn=staff,dc=a"]), true),
             ("a=true", json!(true), true),
             ("a=7", json!(7), true),
+            ("a=staff", json!({"staff": {"1042": "org.example"}}), true),
+            ("a=staff", json!([{"staff": {"1042": "org.example"}}]), true),
+            ("a=staff", json!({"staff": true}), true),
+            ("a=staff", json!({"staff": ["north"]}), true),
+            ("a=staff", json!({"guest": {"staff": true}}), false),
+            ("a=staff", json!({"staff": "no"}), false),
+            ("a=staff", json!({"staff": 0}), false),
+            ("a=staff", json!({"staff": []}), false),
+            ("a=staff", json!({"staff": null}), false),
             ("a=true", json!(false), false),
             ("a=staff", json!("former-staff"), false),
             ("a=staff", json!("Staff"), false),
@@ -145,6 +214,25 @@ mod tests {
             let rules = SignInRules { groups: vec![staff(&[], &[claim])], ..SignInRules::default() };
             assert_eq!(matching_claims(&rules, |_| Some(&value)) == [claim], matches, "{claim} {value}");
         }
+    }
+
+    #[test]
+    fn a_claim_that_is_missing_or_cannot_be_compared_is_reported_once() {
+        let group = UserGroup { provider: "work".to_owned(), ..staff(&[], &["a=staff", "a=owner"]) };
+        let rules = SignInRules { groups: vec![group], ..SignInRules::default() };
+        for (value, count) in [
+            (None, 1),
+            (Some(json!([{"name": "staff"}])), 1),
+            (Some(json!({"staff": "yes"})), 1),
+            (Some(json!(1.5)), 1),
+            (Some(json!("guest")), 0),
+            (Some(json!([])), 0),
+            (Some(json!({"guest": {}})), 0),
+            (Some(json!({"staff": false})), 0),
+        ] {
+            assert_eq!(unusable_claims(&rules, "work", |_| value.as_ref()).len(), count, "{value:?}");
+        }
+        assert!(unusable_claims(&rules, "home", |_| None).is_empty());
     }
 
     #[test]

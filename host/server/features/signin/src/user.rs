@@ -109,6 +109,23 @@ impl User {
         groups::matching_claims(rules, |name| claim(&self.claims, name))
     }
 
+    /// Logs each claim of the project's groups that this user of a `provider` cannot match. The log gets the names of
+    /// the user's claims, but none of their values.
+    pub(crate) fn log_unusable_claims(&self, project: &str, provider: &str, rules: &SignInRules) {
+        for unusable in groups::unusable_claims(rules, provider, |name| claim(&self.claims, name)) {
+            tracing::warn!(
+                project,
+                provider,
+                principal = self.id.as_str(),
+                group = unusable.group,
+                claim = unusable.claim,
+                sent_claims = ?Vec::from_iter(self.claims.keys()),
+                "a group's claim cannot match for a user who has signed in: {}",
+                unusable.reason
+            );
+        }
+    }
+
     /// The claims with these names, sorted. If they do not fit into a cookie, the largest ones are left out, except the
     /// address.
     pub fn chosen_claims(&self, names: &[String]) -> Vec<Claim> {

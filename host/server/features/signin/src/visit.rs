@@ -236,6 +236,7 @@ impl SignInRequest<'_> {
             }));
         }
         tracing::debug!(project = self.project, principal = user.id.as_str(), "a user has signed in");
+        user.log_unusable_claims(self.project, name, &rules);
         let issuer = issuer_of_ids(provider).to_owned();
         let login = Login { provider: name.clone(), issuer, ..self.new_login(id, &user, &rules) };
         self.with_login(browser::redirect(&flow.return_to), login).await
