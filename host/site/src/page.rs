@@ -1,6 +1,6 @@
 //! A project's static files: which are valid, which one a request gets, and which outlast their deployment.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request::Parts};
@@ -17,6 +17,11 @@ use crate::{
 pub const BYTES_MAX: usize = 32 << 20;
 /// Maximum number of its files.
 pub const FILES_MAX: usize = 10_000;
+
+/// How long the assets of a page are still served after another page has replaced it.
+pub const ASSET_RETENTION: Duration = Duration::from_hours(24);
+/// The length of the hashes that bundlers put into the names of files.
+const HASH_CHARACTERS: usize = 8;
 
 /// The header in which a browser says whether it navigates. It is sent only with TLS, and to this computer.
 const FETCH_MODE: &str = "sec-fetch-mode";
@@ -144,11 +149,35 @@ pub fn asks_for_asset(Parts { uri, headers, .. }: &Parts) -> bool {
     is_asset(uri.path()) && !asks_for_document(headers) && !headers.contains_key("service-worker")
 }
 
-/// Whether a file is of a kind that bundlers rename with each change, so that an open tab may still need the old one.
-/// Documents and data are not: if they disappear, they were removed on purpose.
+/// Whether a bundler has named a file after its content, so that it is renamed with each change, and an open tab may
+/// still need the old one. If any other file disappears, it was removed on purpose.
 fn is_asset(path: &str) -> bool {
     let file_type = content_type(path);
-    ["text/javascript", "text/css", "application/wasm", "font/", "image/"]
+    let is_bundled = ["text/javascript", "text/css", "application/wasm", "font/", "image/"]
         .iter()
-        .any(|kind| file_type.starts_with(kind))
+        .any(|kind| file_type.starts_with(kind));
+    let name = path.rsplit('/').next().unwrap_or(path);
+    let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
+    is_bundled && (stem.split(['.', '-']).any(is_hexadecimal_hash) || ends_with_short_hash(stem, file_type))
+}
+
+/// Whether a part of a name is a hash such as webpack's `3f2a1b4c`. Digits alone are more likely a date.
+fn is_hexadecimal_hash(part: &str) -> bool {
+    part.len() >= HASH_CHARACTERS
+        && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+        && part.bytes().any(|byte| byte.is_ascii_digit())
+        && part.bytes().any(|byte| byte.is_ascii_alphabetic())
+}
+
+/// Whether a name ends with a hash such as Vite's `-BxK3_a9Z` or esbuild's `-ZD4NQ2WA`. A capital after the first
+/// character tells such a hash from a word. Only a script's name may be the hash alone: cameras name pictures like that.
+fn ends_with_short_hash(stem: &str, file_type: &str) -> bool {
+    let Some((start, hash)) = stem.as_bytes().split_last_chunk::<HASH_CHARACTERS>() else { return false };
+    let is_separate = match start.last() {
+        Some(separator) => matches!(separator, b'-' | b'.'),
+        None => file_type.starts_with("text/javascript"),
+    };
+    is_separate
+        && hash.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+        && hash[1..].iter().any(u8::is_ascii_uppercase)
 }

@@ -18,7 +18,11 @@ public = true
 "/assets/*".cache-control = "max-age=60"
 "#;
 
-/// Deploys a version of the page, with a script and a table that no other version has.
+/// The endings of files with a hash in their names.
+const SCRIPT: &str = "-BxK3_a9Z.js";
+const TABLE: &str = "-BxK3_a9Z.csv";
+
+/// Deploys a version of the page, with a script, a table and a picture that no other version has.
 async fn deploy(desk: &Desk, version: u8) -> Result<()> {
     let assets = desk.0.file("page/assets");
     let name = char::from(version);
@@ -26,7 +30,12 @@ async fn deploy(desk: &Desk, version: u8) -> Result<()> {
         fs::remove_dir_all(&assets)?;
     }
     fs::create_dir(&assets)?;
-    for path in ["index.html".to_owned(), format!("assets/{name}.js"), format!("assets/{name}.csv")] {
+    for path in [
+        "index.html".to_owned(),
+        format!("assets/{name}{SCRIPT}"),
+        format!("assets/{name}{TABLE}"),
+        format!("assets/{name}.png"),
+    ] {
         fs::write(desk.0.file("page").join(path), format!("page {name}"))?;
     }
     desk.deploy("").await?;
@@ -37,7 +46,7 @@ async fn deploy(desk: &Desk, version: u8) -> Result<()> {
 async fn served(desk: &Desk, ending: &str) -> Result<String> {
     let mut versions = String::new();
     for name in ['A', 'B', 'C'] {
-        let got = desk.send(1, &format!("GET /assets/{name}.{ending}"), &[], "").await?;
+        let got = desk.send(1, &format!("GET /assets/{name}{ending}"), &[], "").await?;
         let is_served = got.body == format!("page {name}");
         let exists = is_served || (got.status == 200 && got.body.is_empty());
         ensure!((exists || got.status == 404) && exists == got.head.contains("max-age=60"), "{got:?}");
@@ -71,17 +80,17 @@ async fn methods_come_first(desk: &Desk) -> Result<()> {
 /// after B.
 async fn earlier_scripts_end(desk: &Desk) -> Result<()> {
     desk.run("backup FOLDER/all.tar").await?;
-    fs::write(desk.0.file("page/assets/B.js"), "")?;
+    fs::write(desk.0.file("page/assets/B-BxK3_a9Z.js"), "")?;
     desk.deploy("").await?;
     deploy(desk, b'E').await?;
-    assert_eq!(served(desk, "js").await?, "AC");
+    assert_eq!(served(desk, SCRIPT).await?, "AC");
     desk.run("restore FOLDER/all.tar --records --replace --yes").await?;
     desk.serves(b'D').await?;
-    assert_eq!(served(desk, "js").await?, "AC");
+    assert_eq!(served(desk, SCRIPT).await?, "AC");
     for version in *b"FGH" {
         deploy(desk, version).await?;
     }
-    assert_eq!(served(desk, "js").await?, "C");
+    assert_eq!(served(desk, SCRIPT).await?, "C");
     Ok(())
 }
 
@@ -96,10 +105,11 @@ async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()
     for version in *b"ABC" {
         deploy(&desk, version).await?;
     }
-    assert_eq!([served(&desk, "js").await?, served(&desk, "csv").await?], ["ABC", "C"]);
+    assert_eq!([served(&desk, SCRIPT).await?, served(&desk, TABLE).await?], ["ABC", "C"]);
+    assert_eq!(served(&desk, ".png").await?, "C");
     desk.deploy("--rollback").await?;
     desk.serves(b'B').await?;
-    assert_eq!([served(&desk, "js").await?, served(&desk, "csv").await?], ["ABC", "B"]);
+    assert_eq!([served(&desk, SCRIPT).await?, served(&desk, TABLE).await?], ["ABC", "B"]);
 
     let part = desk.send(1, "GET /", &[("range", "bytes=-1")], "").await?;
     ensure!(part.status == 206 && part.body == "B" && part.head.contains("x-frame-options: DENY"), "{part:?}");
@@ -126,7 +136,7 @@ async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()
     host.start()?;
     desk.serves(b'B').await?;
     deploy(&desk, b'D').await?;
-    assert_eq!(served(&desk, "js").await?, "ABC");
+    assert_eq!(served(&desk, SCRIPT).await?, "ABC");
     earlier_scripts_end(&desk).await?;
     fs::write(desk.0.file("telegraft.toml"), file.replace("desk.test", "console.test"))?;
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &["console.test is a name of the hosts"])?;

@@ -1,13 +1,17 @@
 //! This host's copy of a project's page, and of what open tabs still load from its earlier pages. Those are the pages
-//! that the directory keeps for rollbacks, so they need no state of their own, and end with their revisions.
+//! that the directory keeps for rollbacks, so they need no state of their own, and end with their revisions,
+//! or after a day.
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http::{Response, request::Parts};
 use telegraft_directory::State;
 use telegraft_ports::{Digest, chain};
-use telegraft_proto::v1::{PageFile, Project, revision_progress::State as Progress};
+use telegraft_proto::v1::{Deployment, PageFile, Project, Revision, revision_progress::State as Progress};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machines;
 use telegraft_site::{
@@ -24,13 +28,20 @@ struct LazyPage {
     page: OnceCell<Arc<Page>>,
 }
 
+/// A page that another one has replaced.
+struct EarlierPage {
+    stored: LazyPage,
+    /// When it was replaced, in microseconds since the Unix epoch.
+    replaced_us: u64,
+}
+
 /// The pages of one deployment.
 pub struct Pages {
     project: Project,
     headers: Headers,
     current: Option<LazyPage>,
     /// The newest first.
-    earlier: OnceLock<Vec<LazyPage>>,
+    earlier: OnceLock<Vec<EarlierPage>>,
 }
 
 impl Pages {
@@ -73,7 +84,9 @@ impl Pages {
         }
         let directory = machines.host.directory.current();
         let mut newer = Vec::new();
-        for stored in self.earlier.get_or_init(|| earlier_pages(&self.project, &directory)) {
+        let earlier = self.earlier.get_or_init(|| earlier_pages(&self.project, &directory));
+        let now_us = machines.host.clock.now_us();
+        for EarlierPage { stored, .. } in earlier.iter().filter(|one| one.is_retained_at(now_us)) {
             // Its revision may be gone by now, and a backup may have lacked it.
             if !directory.has_module(&stored.digest) {
                 continue;
@@ -92,22 +105,40 @@ impl Pages {
 }
 
 /// The other pages that a project has served under one of its present domains, the newest first.
-fn earlier_pages(project: &Project, directory: &State) -> Vec<LazyPage> {
-    let current = project.current.clone().unwrap_or_default();
-    let mut revisions = directory.revisions(&project.name);
-    // The page of a failed revision may never have been public.
-    revisions.retain(|one| one.progress.as_ref().is_some_and(|progress| progress.state() == Progress::Done));
-    let served = revisions.into_iter().filter_map(|one| one.manifest?.deployment);
-    let mut pages = Vec::new();
-    // Without revisions, only the previous page is known. It comes last, because after a restore it may be older than a
-    // revision that has withdrawn one of its files.
-    for one in served.chain(project.previous.clone()) {
-        let shares_domain = one.domains.iter().any(|domain| current.domains.contains(domain));
-        if shares_domain && one.page != current.page && !pages.contains(&one.page) {
-            pages.push(one.page);
+fn earlier_pages(project: &Project, directory: &State) -> Vec<EarlierPage> {
+    pages_before(&project.current.clone().unwrap_or_default(), directory.revisions(&project.name))
+}
+
+/// Like [`earlier_pages`], from the `current` deployment and the project's revisions, the newest first.
+fn pages_before(current: &Deployment, revisions: Vec<Revision>) -> Vec<EarlierPage> {
+    let mut pages: Vec<EarlierPage> = Vec::new();
+    let mut successor_us = None;
+    for revision in revisions {
+        let progress = revision.progress.unwrap_or_default();
+        // The newest revision may serve its page although it is not done.
+        let replaced_us = *successor_us.get_or_insert(progress.changed_us);
+        // The page of a failed revision may never have been public.
+        if progress.state() != Progress::Done {
+            continue;
+        }
+        successor_us = Some(progress.changed_us);
+        let served = revision.manifest.and_then(|manifest| manifest.deployment).unwrap_or_default();
+        let shares_domain = served.domains.iter().any(|domain| current.domains.contains(domain));
+        if shares_domain
+            && served.page != current.page
+            && let Some(stored) = LazyPage::new(&served.page)
+            && pages.iter().all(|known| known.stored.digest != stored.digest)
+        {
+            pages.push(EarlierPage { stored, replaced_us });
         }
     }
-    pages.iter().map(String::as_str).filter_map(LazyPage::new).collect()
+    pages
+}
+
+impl EarlierPage {
+    fn is_retained_at(&self, now_us: u64) -> bool {
+        Duration::from_micros(now_us.saturating_sub(self.replaced_us)) < page::ASSET_RETENTION
+    }
 }
 
 impl LazyPage {
@@ -133,5 +164,39 @@ impl LazyPage {
             })
         };
         self.page.get_or_try_init(|| offload::run(usize::MAX, read)).await.cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::v1::{Manifest, RevisionProgress};
+
+    use super::*;
+
+    const HOUR_US: u64 = 3_600_000_000;
+
+    fn deployment(page: &str) -> Deployment {
+        let page = Digest::of(page.as_bytes()).to_string();
+        Deployment { page, domains: vec!["a.test".to_owned()], ..Deployment::default() }
+    }
+
+    fn revision(page: &str, state: Progress, hour: u64) -> Revision {
+        let manifest = Some(Manifest { deployment: Some(deployment(page)), ..Manifest::default() });
+        let progress = RevisionProgress { state: state.into(), changed_us: hour * HOUR_US, ..Default::default() };
+        Revision { manifest, progress: Some(progress), ..Revision::default() }
+    }
+
+    #[test]
+    fn a_page_ends_a_day_after_its_replacement_whatever_is_deployed_since() {
+        let revisions = vec![
+            revision("c", Progress::Done, 120),
+            revision("c", Progress::Done, 110),
+            revision("x", Progress::Failed, 105),
+            revision("b", Progress::Done, 100),
+            revision("a", Progress::Done, 0),
+        ];
+        let pages = pages_before(&deployment("c"), revisions);
+        let retained_at = |hour: u64| Vec::from_iter(pages.iter().map(|page| page.is_retained_at(hour * HOUR_US)));
+        assert_eq!([123, 124, 134].map(retained_at), [[true, true], [true, false], [false, false]]);
     }
 }
