@@ -15,6 +15,7 @@
 //! | `request` | the revision that a request asks for |
 //! | `submission` | what a new revision takes from the cluster, and whether it is needed |
 //! | `identities` | which changes of sign-in give users other ids |
+//! | `gains` | which access a plan would give back, although nobody has asked for that |
 //! | `observed` | the cluster's state |
 //! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
 //! | `trials`, `data_losses`, `pending_work` | the dry runs of modules, and the verdict on them |
@@ -26,6 +27,7 @@
 mod data_losses;
 mod differences;
 pub mod file;
+mod gains;
 mod history;
 mod identities;
 mod manifest;
@@ -40,6 +42,7 @@ mod trials;
 
 pub use data_losses::describe_loss;
 pub use differences::differences;
+pub use gains::access_obstacle;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use identities::identity_obstacle;
 pub use manifest::check_manifest;

@@ -5,10 +5,10 @@ use telegraft_directory::has_full_manifest;
 use telegraft_proto::v1::{
     HiddenValue, Manifest, Revision, hidden_value::Kind as HiddenKind, revision::Kind, revision_progress::State,
 };
-use telegraft_site::{files::describe_place, visitors::open_methods};
+use telegraft_site::files::describe_place;
 
 use crate::{
-    differences::{hash_key_of, newly_allowed, newly_former, newly_granted},
+    differences::{hash_key_of, newly_former},
     history::{deployment, is_canceled, owed_machines, revision_state, rollback_target},
     observed::ObservedCluster,
     plan::{Plan, drift, first_plan, overwrite_advice},
@@ -46,9 +46,6 @@ pub fn plan_submission(
         plan.notes.extend(skipped_revision_note(revision.origin, history));
         plan.notes.extend(rollback_notes(revision.origin, history, observed));
         plan.notes.extend(kept_storage_note(&revision, history));
-        plan.notes.extend(reopening_notes(&revision, observed));
-        plan.obstacles.extend(readmission_obstacle(revision.origin, history, observed));
-        plan.obstacles.extend(wider_logins_obstacle(revision.origin, history, observed));
         plan.obstacles.extend(file_loss_obstacle(revision.origin, history, observed));
     } else {
         adopt_cluster_hashes(&mut revision, &plan, &values, observed);
@@ -171,30 +168,6 @@ fn have_same_manifest(one: &Revision, other: &Revision) -> bool {
     one == other
 }
 
-/// Refuses a rollback to revision `number` if that allows users who have since been removed from sign-in. Even their
-/// old logins would work again.
-fn readmission_obstacle(number: u64, history: &[Revision], observed: &ObservedCluster) -> Option<String> {
-    let origin = history.iter().find(|one| one.number == number && has_full_manifest(one))?;
-    let project = observed.projects.iter().find(|one| one.name == observed.project)?;
-    let who = newly_allowed(project.current.as_ref(), deployment(origin)?)?;
-    Some(format!(
-        "a rollback would let {who:.500} sign in again: deploy the earlier sources with the present `[sign_in]`, or let \
-         them in with `telegraft deploy --revision {number}`"
-    ))
-}
-
-/// Refuses a rollback to a revision whose logins may do more, or last longer. That would also apply to the present
-/// ones.
-fn wider_logins_obstacle(number: u64, history: &[Revision], observed: &ObservedCluster) -> Option<String> {
-    let origin = history.iter().find(|one| one.number == number && has_full_manifest(one))?;
-    let project = observed.projects.iter().find(|one| one.name == observed.project)?;
-    let what = newly_granted(project.current.as_ref()?.sign_in.as_ref()?, deployment(origin)?.sign_in.as_ref()?)?;
-    Some(format!(
-        "a rollback would give logins {what:.500}: deploy the earlier sources with the present `[sign_in]`, or allow \
-         that with `telegraft deploy --revision {number}`"
-    ))
-}
-
 /// Refuses a rollback to a revision with further `former_clusters`, whose files would be removed. Such a cluster may
 /// have been taken off the list because it still runs.
 fn file_loss_obstacle(number: u64, history: &[Revision], observed: &ObservedCluster) -> Option<String> {
@@ -206,21 +179,6 @@ fn file_loss_obstacle(number: u64, history: &[Revision], observed: &ObservedClus
         "a rollback would remove the files of the cluster {id}: deploy the earlier sources without it in \
          `former_clusters`, or if it has ended for good, run `telegraft deploy --revision {number}`"
     ))
-}
-
-/// A note for each method that is closed to visitors now, and that a rollback opens.
-fn reopening_notes(rollback: &Revision, observed: &ObservedCluster) -> Vec<String> {
-    let Some(earlier) = deployment(rollback).and_then(|wanted| wanted.visitors.as_ref()) else { return Vec::new() };
-    let project = observed.projects.iter().find(|one| one.name == observed.project);
-    let present = project.and_then(|project| project.current.as_ref()?.visitors.as_ref());
-    let mut notes = Vec::new();
-    for entry in &earlier.open {
-        let open_now = present.map(|rules| open_methods(rules, &entry.machines)).unwrap_or_default();
-        for method in entry.methods.iter().filter(|method| !open_now.contains(method)) {
-            notes.push(format!("the rollback OPENS {method} in {} to visitors again", entry.machines));
-        }
-    }
-    notes
 }
 
 /// The note of a rollback that leaves the files in another storage than its origin had.

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use telegraft_directory::recorded_revisions;
 use telegraft_project::{
-    Change, ObservedCluster, Plan, PlannedRevision, Step, draft, machines_of, no_downgrade_message, plan,
-    plan_submission,
+    Change, ObservedCluster, Plan, PlannedRevision, Step, access_obstacle, draft, machines_of, no_downgrade_message,
+    plan, plan_submission,
 };
 use telegraft_proto::{
     Selector,
@@ -64,6 +64,7 @@ impl DirectDeployment {
         let observed = api.observe(&request.project, &machines_of(&drafted)).await?;
         let PlannedRevision { revision, mut plan, values, .. } =
             plan_submission(drafted, &history, &observed, &request.values, &|_, _| String::new());
+        plan.obstacles.extend(access_obstacle(&request, &revision, &plan, &history, &observed));
         for trial in &mut plan.trials {
             // Such hosts can try a module only on an existing machine, and not as a return.
             while let Some(TryModule { machine, digest, empty: false, returns: false, .. }) = trial.next_request() {

@@ -56,6 +56,27 @@ pub fn apply_current_restrictions(then: &mut Project, now: &Project) -> Vec<Stri
     closed
 }
 
+/// The names of the routes whose requests anyone may send under `wanted`, but not under `present`: they are absent,
+/// private or signed in another way there, or cannot create a machine.
+#[must_use]
+pub fn newly_public_routes(present: &[v1::Route], wanted: &[v1::Route]) -> Vec<String> {
+    let all_machines = ["*".to_owned()];
+    let [parsed_present, parsed_wanted] =
+        [present, wanted].map(|routes| parse_routes(routes, &all_machines).unwrap_or_default());
+    let mut names = Vec::new();
+    for route in wanted.iter().filter(|route| route.public) {
+        let mut guards = Vec::new();
+        let restricted = restricted_route(route, &parsed_wanted, &parsed_present, &all_machines, &mut guards);
+        let admits_same_callers =
+            |other: &v1::Route| other.public && (other.signature.is_none() || other.signature == route.signature);
+        if !restricted.is_some_and(|kept| admits_same_callers(&kept) && kept.creates == route.creates) {
+            names.push(name(route));
+        }
+        names.extend(guards.iter().filter(|guard| !admits_same_callers(guard)).map(name));
+    }
+    names
+}
+
 /// What remains of `route`, one of the `old` routes, under the restrictions of the `new` ones. `None` if it is removed.
 ///
 /// A route that was added since the backup may take a part of this route's paths and restrict it, as `/{page}` loses

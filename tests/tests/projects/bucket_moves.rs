@@ -72,11 +72,11 @@ async fn no_move_and_no_rollback_leads_links_to_a_bucket_that_cannot_serve_them(
     papers.serves(&late, "late").await?;
 
     // The cluster still has the first server's key, and does not take the second one's for it.
-    let incomplete = papers.deploy_with_key(SECOND_KEY, "--revision 1").await?;
+    let incomplete = papers.deploy_with_key(SECOND_KEY, "--revision 1 --allow-wider-access").await?;
     refused(&incomplete, &["first copy all files"])?;
     assert!(!incomplete.stderr.contains("--skip-probes"), "{incomplete:?}");
     copy_objects(&second, &papers.server)?;
-    succeeded(&papers.deploy_with_key(SECOND_KEY, "--revision 1").await?, "is deployed")?;
+    succeeded(&papers.deploy_with_key(SECOND_KEY, "--revision 1 --allow-wider-access").await?, "is deployed")?;
     second.rules().outage = Some(Outage::Down);
     papers.serves(&late, "late").await?;
     papers.check_machines_have_no_secret().await?;

@@ -1,5 +1,6 @@
 //! Whole-cluster tests of projects: `deploy`, `dev`, routes and pages.
 
+mod access_gains;
 mod accounts;
 mod bucket_moves;
 mod deferrals;

@@ -355,12 +355,64 @@ async fn live_reads_end_when_a_role_or_a_method_is_taken_away() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rollback_names_each_method_that_it_opens() -> Result<()> {
+async fn a_rollback_that_opens_a_method_needs_a_confirmation() -> Result<()> {
     let studio = Studio::start(1).await?;
     studio.deploy(&PROJECT.replace("\"Look\", ", "")).await?;
-    let ran = studio.desk.0.run(1, ADMIN, "deploy FOLDER --rollback --dry-run").await?;
-    succeeded(&ran, "OPENS board.v1.Board/Look in front")?;
-    ensure!(!format!("{ran:?}").contains("OPENS board.v1.Board/Post"), "{ran:?}");
+    for flags in ["--rollback", "--revision 1"] {
+        let ran = studio.desk.0.run(1, ADMIN, &format!("deploy FOLDER {flags}")).await?;
+        refused(&ran, &["let anyone call board.v1.Board/Look in front", "--allow-wider-access"])?;
+        ensure!(!ran.stderr.contains("call board.v1.Board/Post"), "{ran:?}");
+    }
+    assert_eq!(studio.visitor().roles(connect("Look")).await?, None);
+    succeeded(&studio.desk.0.run(1, ADMIN, "deploy FOLDER --rollback --allow-wider-access").await?, "rolled back")?;
+    studio.visitor().check_reach(AS_VISITOR).await?;
+    studio.desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_password_of_a_proxy_changes_nothing_for_visitors_and_users() -> Result<()> {
+    const PASSWORD: &str = "Basic cHJldmlldzpwcmV2aWV3";
+    let studio = Studio::start(1).await?;
+    let visitor = studio.visitor();
+    for (method, authorization, roles) in [
+        ("Look", PASSWORD, Some("")),
+        ("Audit", PASSWORD, None),
+        ("Look", "Bearer wrong", None),
+        ("Look", "a-token-without-a-scheme", None),
+    ] {
+        let seen = visitor.roles(connect(method).with("authorization", authorization)).await?;
+        assert_eq!(seen.as_deref(), roles, "{method} with {authorization}");
+    }
+
+    let mut browser = Browser::new("desk.test");
+    browser.sign_in([visitor.host; 2], &studio.provider, user("ada@home.test")).await?;
+    let cookies = browser.cookies.join("; ");
+    let headers = [("origin", "https://desk.test"), ("cookie", &cookies), ("authorization", PASSWORD)];
+    let page = studio.desk.send(1, "GET /front", &headers, "").await?;
+    ensure!(roles_in(page.body.as_bytes()).as_deref() == Some("read"), "{page:?}");
+    studio.desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_may_be_a_key_and_a_claim_that_cannot_match_is_logged() -> Result<()> {
+    let studio = Studio::start(1).await?;
+    for (realm, roles) in [
+        (json!({"teams": {"desk": {"1042": "org.example"}}}), "read,staff"),
+        (json!({"teams": {"kitchen": {"1042": "org.example"}}}), "read"),
+        (json!({"teams": [{"name": "desk"}]}), "read"),
+        (json!({"groups": ["desk"]}), "read"),
+    ] {
+        let token = studio.token(json!({"sub": "joan", "realm": realm})).await?;
+        let seen = Caller { token: &token, ..studio.visitor() }.roles(connect("Look")).await?;
+        assert_eq!(seen.as_deref(), Some(roles), "{realm}");
+    }
+    until("the reports of both claims", PATIENCE, async || {
+        let log = fs::read_to_string(studio.desk.0.cluster.host(1)?.log_file())?;
+        let reports = Vec::from_iter(log.lines().filter(|line| line.contains("realm.teams")));
+        ensure!(matches!(reports[..], [form, name] if form.contains("no value") && name.contains("not sent")), "{log}");
+        Ok(())
+    })
+    .await?;
     studio.desk.0.cluster.passed()
 }
 

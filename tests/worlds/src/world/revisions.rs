@@ -33,6 +33,9 @@ pub struct Revisions<'a> {
     base_number: u64,
 }
 
+/// Each version has a public route of its own, so going back to one opens a route again.
+const REOPEN: &str = "--allow-wider-access";
+
 fn deploy(version: usize) -> String {
     format!("deploy studio-{version}")
 }
@@ -95,7 +98,7 @@ impl<'a> Revisions<'a> {
         } else {
             ("--rollback".to_owned(), Due { setting: next, ..Due::all_of(*base) })
         };
-        let line = format!("{} {flags}", deploy(next));
+        let line = format!("{} {flags} {REOPEN}", deploy(next));
         let before = self.at_rest().await?;
         let go_back = async {
             let ran = self.may_interrupt(cast.terminal, &line).await?;
@@ -185,7 +188,7 @@ impl<'a> Revisions<'a> {
             let number = self.at_rest().await?[0].number;
             let next = studio.edit()?;
             operator.insist(&deploy(next)).await?;
-            operator.insist(&format!("{} --revision {number}", deploy(next))).await?;
+            operator.insist(&format!("{} --revision {number} {REOPEN}", deploy(next))).await?;
             studio.check(self.episode, restored).await?;
         }
         Ok(())
@@ -210,7 +213,7 @@ impl<'a> Revisions<'a> {
                 stage.until("a broken replica blocks a deployment", async || operator.run(&line).await).await?;
             }
             studio.check(episode, Due::all_of(next)).await?;
-            let line = format!("{line} --revision {}", self.base_number);
+            let line = format!("{line} --revision {} {REOPEN}", self.base_number);
             stage.until("a broken replica blocks a rollback", async || operator.run(&line).await).await?;
             studio.check_answers(episode).await
         };
@@ -250,7 +253,7 @@ impl<'a> Revisions<'a> {
 
         let mut due_version = next;
         if stage.one_in(3) {
-            let rollback = format!("{line} --revision {}", self.base_number);
+            let rollback = format!("{line} --revision {} {REOPEN}", self.base_number);
             stage.until("a deferred machine blocks a rollback", async || operator.run(&rollback).await).await?;
             due_version = self.base;
         }
@@ -296,7 +299,7 @@ impl<'a> Revisions<'a> {
             stage.occurs(Feature::CanceledRevision);
         }
         if kept[0].version == next {
-            operator.insist(&format!("{line} --revision {}", self.base_number)).await?;
+            operator.insist(&format!("{line} --revision {} {REOPEN}", self.base_number)).await?;
             stage.pause(0..2_000).await;
             return studio.check(episode, Due::all_of(self.base)).await;
         }

@@ -6,7 +6,8 @@ use prost::Message as _;
 use telegraft_directory::{ClusterFeature, Permission, State};
 use telegraft_ports::Rejection;
 use telegraft_project::{
-    Change, ObservedCluster, Plan, PlannedRevision, draft, identity_obstacle, machines_of, plan_submission,
+    Change, ObservedCluster, Plan, PlannedRevision, access_obstacle, draft, identity_obstacle, machines_of,
+    plan_submission,
 };
 use telegraft_proto::{
     Selector,
@@ -160,6 +161,7 @@ impl Submission<'_> {
                 hasher.hash(kind, value.as_bytes())
             });
             let plan = &mut derived.plan;
+            plan.obstacles.extend(access_obstacle(request, &derived.revision, plan, history, &observed));
             checks::rehearse(plan, &mut state, &keys, &request.values);
             // The record is largest when it is published.
             let Project { machines, owned, .. } = plan.claim.clone();

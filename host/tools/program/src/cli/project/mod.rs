@@ -140,6 +140,9 @@ pub struct DeployArgs {
     /// Deploy although the users of a sign-in provider get other ids, and so lose what modules have stored for them
     #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
     allow_new_identities: bool,
+    /// Deploy although that gives back access which was taken away, such as a closed method or a role's permission
+    #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
+    allow_wider_access: bool,
     /// Do not try a changed sign-in provider or bucket first, as when it is down for a while
     #[arg(long, conflicts_with_all = ["status", "build_only", "cancel"])]
     skip_probes: bool,
@@ -177,9 +180,6 @@ pub async fn deploy(
     args: &DeployArgs,
     output: Output,
 ) -> Result<(), Failure> {
-    if !target.machine.is_empty() {
-        return Err(Failure::usage("telegraft.toml names the machines of a deployment: leave --machine out"));
-    }
     let file = file::load(&args.project, args.environment.as_deref())?;
     if args.build_only {
         return build_only(&file, output);
@@ -220,6 +220,7 @@ pub async fn deploy(
         list_unreachable: true,
         skip_probes: args.skip_probes,
         allow_new_identities: args.allow_new_identities,
+        allow_wider_access: args.allow_wider_access,
         replace_credentials: args.replace_credentials,
         ..DeployProject::default()
     };
