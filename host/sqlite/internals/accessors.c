@@ -281,14 +281,47 @@ struct TelegraftKey telegraft_new_key(const sqlite3 *connection, int cursor_numb
 
 /* Duplicates */
 
+/* The primary key of a table without row IDs is the table itself, and cannot have duplicates. */
+static _Bool is_own_table(const Index *index) {
+  return !HasRowid(index->pTable) && IsPrimaryKeyIndex(index);
+}
+
+static Index *find_index(const sqlite3 *connection, const char *name) {
+  const Hash *indexes = &connection->aDb[0].pSchema->idxHash;
+
+  for (HashElem *element = sqliteHashFirst(indexes); element != NULL; element = sqliteHashNext(element)) {
+    Index *index = sqliteHashData(element);
+    if (strcmp(index->zName, name) == 0 && !is_own_table(index)) {
+      return index;
+    }
+  }
+  return NULL;
+}
+
+struct TelegraftUniqueIndex telegraft_hide_uniqueness(sqlite3 *connection, const char *name) {
+  Index *index = find_index(connection, name);
+  if (index == NULL) {
+    return (struct TelegraftUniqueIndex){.root_page = 0};
+  }
+  struct TelegraftUniqueIndex hidden = {.root_page = (int)index->tnum, .conflict_action = index->onError};
+  index->uniqNotNull = 0;
+  index->onError = OE_None;
+  return hidden;
+}
+
+void telegraft_show_uniqueness(sqlite3 *connection, const char *name, unsigned char conflict_action) {
+  Index *index = find_index(connection, name);
+  if (index != NULL) {
+    index->onError = conflict_action;
+  }
+}
+
 void telegraft_allow_duplicates(sqlite3 *connection, _Bool accepts_new) {
   const Hash *indexes = &connection->aDb[0].pSchema->idxHash;
 
   for (HashElem *element = sqliteHashFirst(indexes); element != NULL; element = sqliteHashNext(element)) {
     Index *index = sqliteHashData(element);
-    _Bool is_table = !HasRowid(index->pTable) && IsPrimaryKeyIndex(index);
-
-    if (is_table) {
+    if (is_own_table(index)) {
       continue;
     }
     index->uniqNotNull = 0;

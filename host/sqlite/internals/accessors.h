@@ -153,3 +153,15 @@ struct TelegraftKey telegraft_new_key(const struct sqlite3 *connection, int curs
  * Their entries are then found by the row's ID too. With `accepts_new`, uniqueness is not checked either.
  */
 void telegraft_allow_duplicates(struct sqlite3 *connection, _Bool accepts_new);
+
+struct TelegraftUniqueIndex {
+  /* As the instructions that open the index name it. 0 if there is no such index. */
+  int root_page;
+  /* What a write does if its key is taken. */
+  unsigned char conflict_action;
+};
+
+/* Makes an index of the loaded schema look like one that is not UNIQUE. Returns what it was. */
+struct TelegraftUniqueIndex telegraft_hide_uniqueness(struct sqlite3 *connection, const char *name);
+/* Makes that index UNIQUE again. Its entries are still found by the row's ID too. */
+void telegraft_show_uniqueness(struct sqlite3 *connection, const char *name, unsigned char conflict_action);

@@ -107,9 +107,11 @@ async fn the_move_repairs_indexes_and_is_replayed_from_the_archive() -> Result<(
     check_repaired(&release, host).await?;
     // Duplicates must not stop a script that upgrades only a healthy cluster.
     ask(host, "duplicates", &["status"]).await?;
+    ensure!(ids(host, "duplicates", "SELECT id FROM accounts WHERE email = 'ada@example.test'").await? == [1, 3]);
 
-    // The rebuilt index leads to row 1, and the old one to row 3.
-    let deleted = write(host, "duplicates", "DELETE FROM accounts WHERE email = 'ada@example.test'").await?;
+    // The old index lacks row 1.
+    let deletion = "DELETE FROM accounts WHERE id = (SELECT min(id) FROM accounts WHERE email = 'ada@example.test')";
+    let deleted = write(host, "duplicates", deletion).await?;
     let index = deleted["index"].as_u64().with_context(|| format!("{deleted}"))?.to_string();
     until_duplicates_are_named(host, false).await?;
     until("the deletion to be replayed from a backup of the release", 2 * PATIENCE, async || {

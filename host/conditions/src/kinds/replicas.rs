@@ -133,8 +133,8 @@ pub const MACHINE_INCIDENT: Kind = Kind {
     alert_after: Duration::ZERO,
 };
 
-/// The machine serves, but a lookup by such a key finds only one of its rows. Only the machine's leader reports it. It
-/// is no error, so that it stops no upgrade.
+/// Only the machine's leader reports it. The machine serves, and queries find all of these rows. So it is no error, and
+/// stops no upgrade.
 pub const DUPLICATE_KEYS: Kind = Kind {
     name: "duplicate_keys",
     severity: Severity::Warning,

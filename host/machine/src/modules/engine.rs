@@ -3,7 +3,11 @@
 //!
 //! A repair has no effects, and leaves no line in the history. So neither digest shows whether a replica needed one.
 
-use std::sync::Arc;
+use std::{
+    cell::Cell,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use telegraft_ports::{CallAbort, MachineFault};
@@ -18,6 +22,9 @@ use crate::{
         history::{self, HistoryEvent},
     },
 };
+
+/// Time between two lines of the log about a comparison of indexes that takes long.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Core {
     /// Records the engine of this host as that of the active module. Only hosts with this engine get here: the others
@@ -59,7 +66,16 @@ impl Core {
 
 /// Rebuilds the indexes of a database that differ from their tables, and logs which.
 pub(crate) fn repair_indexes_of(database: &mut Database) -> Result<(), MachineFault> {
-    let rebuilt_indexes = database.repair_indexes()?;
+    let started_at = Instant::now();
+    let logged_at = Cell::new(started_at);
+    let log_progress = |table: &str| {
+        if logged_at.get().elapsed() >= PROGRESS_INTERVAL {
+            logged_at.set(Instant::now());
+            let elapsed_s = started_at.elapsed().as_secs();
+            tracing::info!(table, elapsed_s, "the machine waits while a table is compared with its indexes");
+        }
+    };
+    let rebuilt_indexes = database.repair_indexes(&log_progress)?;
     if !rebuilt_indexes.is_empty() {
         tracing::warn!(
             indexes = ?rebuilt_indexes,

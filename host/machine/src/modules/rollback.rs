@@ -14,7 +14,7 @@ use telegraft_raft::Index;
 use telegraft_sqlite::Database;
 use telegraft_wasm::GuestRequest;
 
-use super::{activate::in_migration, activations::Activation, catalog, kept_states};
+use super::{activate::in_migration, activations::Activation, catalog, engine::repair_indexes_of, kept_states};
 use crate::{
     core::{
         Core,
@@ -156,6 +156,10 @@ impl Core {
         database.schema_replaced();
         kept_states::restore_guest_data(database.host(), opened.path(), compares)?;
         database.record_duplicates()?;
+        if !database.duplicated_indexes()?.is_empty() {
+            // Such an index needs the same layout on all replicas, and one that was shrunk has another.
+            repair_indexes_of(database)?;
+        }
         batch.mark_new_warning();
         database.schema_replaced();
         let kept = Database::open_reader(opened.path())?;

@@ -81,6 +81,13 @@ impl MachineReader {
         let file = File::create_new(path).map_err(|error| file_fault("create", path, error))?;
         let _priority = BackgroundWork::begin();
         let exported = on_large_stack(|| match what {
+            Export::Database if let Some(duplicated) = self.duplicated_indexes().first() => {
+                Ok(Err(SelectError::Denied(format!(
+                    "no valid SQLite file can have these rows, because the UNIQUE index {} has duplicate keys: remove them \
+                     first, or export tables as CSV; see docs/operating/repair/indexes.md",
+                    duplicated.index
+                ))))
+            }
             Export::Database => self.export_database(path, cancellation).map(Ok),
             Export::Table(table, style) if table.eq_ignore_ascii_case(FILE_LIST) => {
                 let sql = format!("SELECT * FROM {FILE_LIST} ORDER BY id");

@@ -1,5 +1,5 @@
-//! Compares a machine's indexes with their tables without changing anything: in the live database for the scrubber, and
-//! in an unpacked backup.
+//! Compares a machine's indexes with their tables without changing anything: in the live database, and in an unpacked
+//! backup.
 
 use std::{cell::RefCell, path::Path, sync::Arc};
 
@@ -32,22 +32,37 @@ impl MachineReader {
     ///
     /// If a page cannot be read, or is damaged.
     pub fn indexes_to_repair(&self, table: &str, stop: &dyn Fn() -> bool) -> Result<Vec<String>, MachineFault> {
+        self.check_in_background(stop, |database, should_stop| {
+            let IndexFindings { mut differing, mut duplicated, .. } = database.compare_indexes(table, should_stop)?;
+            for recorded in database.duplicated_indexes()? {
+                duplicated.remove(&recorded.index);
+            }
+            differing.append(&mut duplicated);
+            Ok(differing.into_iter().collect())
+        })
+    }
+
+    /// Checks that all pages form valid trees, as background work, until `stop` returns true.
+    ///
+    /// # Errors
+    ///
+    /// If a page cannot be read, or is damaged.
+    pub fn check_pages(&self, stop: &dyn Fn() -> bool) -> Result<(), MachineFault> {
+        self.check_in_background(stop, Database::check_pages)
+    }
+
+    /// Runs a `check` of the newest state, which must ask its second argument now and then whether to stop.
+    fn check_in_background<T>(
+        &self,
+        stop: &dyn Fn() -> bool,
+        check: impl Fn(&mut Database, &dyn Fn() -> bool) -> Result<T, MachineFault>,
+    ) -> Result<T, MachineFault> {
         let background = RefCell::new(BackgroundWork::begin());
         let should_stop = || {
             background.borrow_mut().pause();
             stop() || self.is_replacement_waiting() || self.is_retired()
         };
-        on_large_stack(|| {
-            self.read(|database, _| {
-                let IndexFindings { mut differing, mut duplicated, .. } =
-                    database.compare_indexes(table, &should_stop)?;
-                for recorded in database.duplicated_indexes()? {
-                    duplicated.remove(&recorded.index);
-                }
-                differing.append(&mut duplicated);
-                Ok(differing.into_iter().collect())
-            })
-        })
+        on_large_stack(|| self.read(|database, _| check(database, &should_stop)))
     }
 }
 

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use rusqlite::config::DbConfig;
 use telegraft_machine::{
-    BackupLabel, Failpoint, MachineOptions, SnapshotFolder, back_up, bootstrap_from_backup, compare_indexes_in_folder,
-    read_backup,
+    BackupLabel, Export, Failpoint, MachineOptions, SnapshotFolder, back_up, bootstrap_from_backup,
+    compare_indexes_in_folder, read_backup, trial::Trial,
 };
-use telegraft_ports::{Digest, Machine, WaitReason};
+use telegraft_ports::{Cancellation, Digest, FaultKind, Machine, Queries as _, WaitReason, chain};
 use telegraft_proto::internal::{Activate, RepairIndexes, Rollback, SetEngine, command::Body, rollback::Way};
 use telegraft_sqlite::Database;
 
-use crate::probe::{PROBE, Probe, Rig, activation, call, command, entry, message, whole};
+use crate::probe::{PROBE, Probe, Rig, activation, call, command, compiler, entry, message, whole};
 
 const NEW: &str = "a new engine";
 
@@ -52,11 +52,15 @@ fn exec(sql: &str) -> Body {
     call("exec", sql)
 }
 
-/// A machine whose rows were changed by `changes` without its indexes. They go through two tables that have the pages
-/// of the real ones.
+/// A machine with the [`SCHEMA`], whose rows were changed by `changes` without its indexes.
 fn damaged(changes: &str) -> Rig {
     let mut rig = Rig::probe();
     assert!(rig.batch(SCHEMA.map(exec)).iter().all(Result::is_ok));
+    changed_without_indexes(rig, changes)
+}
+
+/// Makes `changes` through two tables that have the pages of the real ones, and no indexes.
+fn changed_without_indexes(mut rig: Rig, changes: &str) -> Rig {
     rig.machine.close().unwrap();
     let database = Database::open_writer(&rig.dir.join("machine.db")).unwrap();
     database.host().set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false).unwrap();
@@ -186,6 +190,30 @@ fn a_rollback_to_the_kept_state_of_another_engine_has_all_of_its_rows() {
     }
 }
 
+/// An upsert changes the first row of a duplicate key that SQLite's search meets, which depends on the index's pages.
+#[test]
+fn replicas_whose_indexes_had_other_pages_choose_the_same_duplicates_after_a_rollback() {
+    let pairs = "UPDATE bare_users SET email = ((id - 250) * 5) || '@example.com' WHERE id > 250";
+    let upserts = "INSERT INTO users(email) SELECT email FROM users WHERE id > 250 \
+                   ON CONFLICT (email) DO UPDATE SET team = 'green'";
+    let replicas = ["REINDEX t", "REINDEX users"].map(|repacking| {
+        let mut rig = damaged(pairs).reopen_with(new_engine());
+        rig.one(move_to_new_engine()).unwrap();
+        let migration = Probe { schema: 2, ..PROBE }.build();
+        rig.batch([whole(&migration), activation_on_new_engine(&migration)]).pop().unwrap().unwrap();
+        rig.one(exec("DELETE FROM users WHERE id > 250")).unwrap();
+        rig.machine.close().unwrap();
+        let database = Database::open_writer(&rig.dir.join("machine.db")).unwrap();
+        database.host().execute_batch(repacking).unwrap();
+        database.close().unwrap();
+        let mut rig = rig.reopen_with(new_engine());
+        rig.one(rollback_on_new_engine(Way::KeptState, true)).unwrap();
+        rig.one(exec(upserts)).unwrap();
+        rig.text("SELECT group_concat(id) FROM users WHERE team = 'green'")
+    });
+    assert_eq!(replicas[0], replicas[1]);
+}
+
 #[test]
 fn duplicates_stay_and_are_named_until_ordinary_sql_removes_either_row() {
     let removals = [
@@ -201,9 +229,10 @@ fn duplicates_stay_and_are_named_until_ordinary_sql_removes_either_row() {
         let mut rig = with_duplicates().reopen_with(new_engine());
         assert_eq!(rig.number("SELECT count(*) FROM users"), 300);
         let keys: Vec<String> = rig.reader.duplicated_indexes().iter().map(|index| index.key.clone()).collect();
-        assert_eq!(keys, ["email", "label", "lower(name), team"]);
+        assert_eq!(keys, ["email", "label COLLATE NOCASE", "lower(name), team"]);
+        assert_eq!(rig.reader.duplicated_indexes()[2].condition.as_deref(), Some("team <> 'none'"));
         // This is the query of the manual.
-        let rows = "SELECT group_concat(id) FROM users NOT INDEXED \
+        let rows = "SELECT group_concat(id) FROM users \
                     WHERE email IN (SELECT email FROM users GROUP BY email HAVING count(*) > 1)";
         assert_eq!(rig.text(rows), "1,2");
         let third = rig.one(exec("INSERT INTO users(email) VALUES ('1@example.com')"));
@@ -219,6 +248,148 @@ fn duplicates_stay_and_are_named_until_ordinary_sql_removes_either_row() {
         assert_eq!(duplicated(&rig), [""; 0]);
         assert_eq!(rig.number("SELECT count(*) FROM users WHERE email = '1@example.com'"), 1);
     }
+}
+
+/// The reference is SQLite's own result from the same rows, in tables without any index.
+#[test]
+fn statements_find_all_rows_of_a_duplicate_key() {
+    let queries = [
+        "SELECT id FROM users WHERE email = '1@example.com'",
+        "SELECT id FROM users WHERE email IS '1@example.com'",
+        "SELECT id FROM users WHERE email IN ('1@example.com', '3@example.com')",
+        "SELECT id FROM users WHERE email = '1@example.com' OR name = 'User 4'",
+        "SELECT id FROM users WHERE lower(name) = 'user 3' AND team = 'red' AND team <> 'none'",
+        "SELECT count(*) FROM (SELECT DISTINCT email FROM users)",
+        "SELECT count(DISTINCT email) FROM users",
+        "SELECT count(*) FROM users AS one JOIN users AS other USING (email)",
+        "SELECT count(*) FROM t LEFT JOIN users ON email = k || '@example.com'",
+        "SELECT count(*) FROM users WHERE email IN (SELECT email FROM users)",
+        "SELECT id FROM users WHERE email < '2' ORDER BY email DESC, name LIMIT 1",
+        "SELECT tag FROM tags WHERE label = 'apple' COLLATE NOCASE",
+    ];
+    let writes = [
+        "DELETE FROM t WHERE k = 0",
+        "INSERT INTO t(v) SELECT name FROM users WHERE email = '1@example.com'",
+        "CREATE TRIGGER on_t AFTER DELETE ON t BEGIN DELETE FROM tags WHERE label = 'apple' COLLATE NOCASE; END",
+        "DELETE FROM t WHERE v = 'User 1'",
+        "DELETE FROM users WHERE email = '1@example.com'",
+    ];
+    let mut rig = with_duplicates();
+    let plain = rusqlite::Connection::open_in_memory().unwrap();
+    let tables = "CREATE TABLE t(k INTEGER PRIMARY KEY, v); CREATE TABLE tags(tag, label); \
+                  CREATE TABLE users(id INTEGER PRIMARY KEY, email TEXT, name TEXT, team TEXT)";
+    plain.execute_batch(&[tables, &SCHEMA[6..].join(";"), &DUPLICATES.replace("bare_", "")].join(";")).unwrap();
+    for write in writes {
+        rig.one(exec(write)).unwrap();
+        plain.execute_batch(write).unwrap();
+        for query in queries.into_iter().chain(["SELECT v FROM t", "SELECT tag FROM tags"]) {
+            let sql = format!(
+                "WITH found(v) AS MATERIALIZED ({query}) SELECT '' || json_group_array(v ORDER BY v) FROM found"
+            );
+            let expected: String = plain.query_row(&sql, [], |row| row.get(0)).unwrap();
+            assert_eq!(rig.text(&sql), expected, "{query}, after {write}");
+        }
+        assert_eq!(differing(&rig.dir), [""; 0], "{write}");
+    }
+    assert_eq!(duplicated(&rig), ["users_lower"]);
+}
+
+#[test]
+fn no_statement_stores_a_further_duplicate() {
+    let mut rig = with_duplicates();
+    let setup = [
+        "CREATE TABLE inbox(email)",
+        "CREATE TRIGGER on_inbox AFTER INSERT ON inbox BEGIN INSERT INTO users(email) VALUES (new.email); END",
+        "CREATE TABLE notes(email REFERENCES users(email))",
+        "CREATE TABLE copies(tag TEXT PRIMARY KEY, label TEXT NOT NULL) WITHOUT ROWID",
+        "CREATE UNIQUE INDEX copies_label ON copies(label COLLATE NOCASE)",
+        "INSERT INTO notes VALUES ('1@example.com')",
+        "INSERT INTO users(email) VALUES ('4@example.com') ON CONFLICT (email) DO UPDATE SET team = 'green'",
+        "INSERT OR IGNORE INTO users(email) VALUES ('6@example.com')",
+    ];
+    assert!(rig.batch(setup.map(exec)).iter().all(Result::is_ok));
+    for (statement, why) in [
+        ("INSERT INTO users(email) VALUES ('4@example.com')", "UNIQUE"),
+        ("UPDATE users SET email = '4@example.com' WHERE email = '6@example.com'", "UNIQUE"),
+        ("UPDATE tags SET label = 'apple' WHERE tag = 'b'", "UNIQUE"),
+        ("INSERT INTO inbox VALUES ('1@example.com')", "UNIQUE"),
+        ("INSERT INTO copies SELECT * FROM tags", "UNIQUE"),
+        ("REINDEX tags_label", "UNIQUE"),
+        ("INSERT INTO notes VALUES ('nobody@example.com')", "FOREIGN KEY"),
+    ] {
+        let outcome = rig.one(exec(statement));
+        assert!(message(&outcome).contains(why), "{statement}: {outcome:?}");
+    }
+    assert_eq!(rig.number("SELECT count(*) FROM users"), 300);
+    assert_eq!(rig.text("SELECT team FROM users WHERE id = 4"), "green");
+    assert_eq!(differing(&rig.dir), [""; 0]);
+}
+
+#[test]
+fn a_replica_that_restarts_between_entries_has_the_same_costs_with_duplicates() {
+    let lookup = "INSERT INTO t(v) SELECT name || random() FROM users WHERE email = '1@example.com'";
+    let statements = [lookup, lookup, "DELETE FROM users WHERE id = 2", lookup, "DELETE FROM tags", lookup];
+    let replicas = [false, true].map(|restarts| {
+        let mut rig = with_duplicates();
+        let mut steps = Vec::new();
+        for statement in statements {
+            if restarts {
+                rig.machine.make_visible().unwrap();
+                rig = rig.reopen_with(new_engine());
+            }
+            rig.machine.measure(true);
+            rig.ahead([exec(statement)]).remove(0).unwrap();
+            steps.extend(rig.machine.take_costs().iter().map(|(_, cost)| cost.sql_steps));
+        }
+        rig.machine.make_visible().unwrap();
+        assert_eq!(rig.number("SELECT count(*) FROM t"), 7);
+        (rig.digest(), rig.reader.effect_digest(), steps)
+    });
+    assert_eq!(replicas[0], replicas[1]);
+}
+
+#[test]
+fn a_shrink_and_an_export_to_a_file_are_refused_until_the_duplicates_are_gone() {
+    let mut rig = with_duplicates();
+    let folder = tempfile::tempdir().unwrap();
+    let shrink = |rig: &Rig| {
+        let trial =
+            Trial { compiler: &compiler(), live: &rig.reader, folder: &rig.dir.join("trials"), stop: &|| false };
+        trial.shrink(0).map(drop).map_err(|error| chain(&error))
+    };
+    let export = |rig: &Rig, file: &str| {
+        let exported = rig.reader.export(&Export::Database, &folder.path().join(file), &Cancellation::default());
+        exported.unwrap().unwrap().map(drop).map_err(|error| error.to_string())
+    };
+    for refusal in [shrink(&rig), export(&rig, "refused.db")] {
+        assert!(refusal.clone().unwrap_err().contains("docs/operating/repair/indexes.md"), "{refusal:?}");
+    }
+    assert!(rig.batch(["DELETE FROM users WHERE id < 9", "DELETE FROM tags"].map(exec)).iter().all(Result::is_ok));
+    assert_eq!([shrink(&rig), export(&rig, "accepted.db")], [Ok(()), Ok(())]);
+}
+
+#[test]
+fn many_known_duplicates_hide_no_later_damage_from_the_scrubber() {
+    let mut rig = damaged("UPDATE bare_users SET email = 'same' WHERE id < 200").reopen_with(new_engine());
+    rig.one(move_to_new_engine()).unwrap();
+    let rig =
+        changed_without_indexes(rig, "UPDATE bare_users SET name = 'Ada' WHERE id = 300").reopen_with(new_engine());
+    assert_eq!(rig.reader.indexes_to_repair("users", &|| false).unwrap(), ["users_lower", "users_name"]);
+}
+
+#[test]
+fn a_read_that_fails_on_an_index_is_told_from_one_that_fails_on_damaged_pages() {
+    let rig = damaged(WRONG_ENTRIES);
+    let fault = rig.reader.query("q", b"SELECT name FROM users WHERE email = '9@example.com'").unwrap_err();
+    assert!(fault.is_inconsistency, "{fault:?}");
+    rig.reader.check_pages(&|| false).unwrap();
+
+    let shared_pages = "PRAGMA writable_schema = ON; \
+        UPDATE sqlite_schema SET rootpage = (SELECT rootpage FROM sqlite_schema WHERE name = 'users') WHERE name = 't'";
+    let database = Database::open_writer(&rig.dir.join("machine.db")).unwrap();
+    database.host().set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false).unwrap();
+    database.host().execute_batch(&format!("{shared_pages}; PRAGMA schema_version = 1000")).unwrap();
+    assert_eq!(rig.reader.check_pages(&|| false).unwrap_err().kind, FaultKind::Damaged);
 }
 
 #[test]

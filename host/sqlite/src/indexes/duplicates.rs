@@ -11,6 +11,7 @@
 //! | its rows | one duplicated key of each such index, with a row for each of the key's values |
 //!
 //! With that key, one lookup after an entry shows that the index still has duplicates.
+//! [`hidden_uniqueness`](super::hidden_uniqueness) lets statements find all rows of a key.
 
 use rusqlite::{Connection, params};
 use telegraft_ports::MachineFault;
@@ -33,8 +34,10 @@ pub struct DuplicatedIndex {
     pub table: String,
     /// Its name.
     pub index: String,
-    /// The columns and expressions of its key, separated by commas.
+    /// The columns and expressions of its key, separated by commas, each with its collation unless that is BINARY.
     pub key: String,
+    /// The WHERE clause of a partial index, without that word.
+    pub condition: Option<String>,
 }
 
 /// Whether the database has the [`DUPLICATES_TABLE`].
@@ -56,13 +59,13 @@ fn has_duplicates_cached(conn: &Connection, cached: &mut Option<bool>) -> rusqli
 }
 
 /// Must be called before a guest's statement is compiled, in the host's mode. SQLite forgets what it was told whenever
-/// it reads the schema again.
-pub(crate) fn allow_recorded_duplicates(conn: &Connection, cached: &mut Option<bool>) -> rusqlite::Result<()> {
-    if has_duplicates_cached(conn, cached)? {
-        allow_duplicates(conn, /* accepts_new */ false)
-    } else {
-        Ok(())
+/// it reads the schema again. Returns the names of the indexes that have duplicates.
+pub(crate) fn allow_recorded_duplicates(conn: &Connection, cached: &mut Option<bool>) -> rusqlite::Result<Vec<String>> {
+    if !has_duplicates_cached(conn, cached)? {
+        return Ok(Vec::new());
     }
+    allow_duplicates(conn, /* accepts_new */ false)?;
+    recorded_names(conn)
 }
 
 /// Lets the host's next statements write duplicates into the indexes that exist now. That lasts until the schema is
@@ -100,8 +103,12 @@ impl Database {
     ///
     /// If the record cannot be read.
     pub fn duplicated_indexes(&self) -> Result<Vec<DuplicatedIndex>, MachineFault> {
-        let describe =
-            |index: UniqueIndex| DuplicatedIndex { key: index.describe_key(), table: index.table, index: index.name };
+        let describe = |index: UniqueIndex| DuplicatedIndex {
+            key: index.describe_key(),
+            table: index.table,
+            index: index.name,
+            condition: index.condition,
+        };
         Ok(recorded_indexes(&self.conn).map_err(record_fault)?.into_iter().map(describe).collect())
     }
 
@@ -115,10 +122,15 @@ impl Database {
         if !has_duplicates_cached(&self.conn, &mut self.schema.has_duplicates).map_err(record_fault)? {
             return Ok(false);
         }
-        if !self.has_changed_schema() && are_recorded_keys_duplicated(&self.conn).map_err(record_fault)? {
+        if self.has_changed_schema() {
+            return self.record_duplicates().map(|()| true);
+        }
+        if are_recorded_keys_duplicated(&self.conn).map_err(record_fault)? {
             return Ok(false);
         }
-        self.record_duplicates().map(|()| true)
+        // No write has stored a duplicate in another index, and a search of those would read all of their entries.
+        let indexes = recorded_indexes(&self.conn).map_err(record_fault)?;
+        self.record_duplicates_in(&indexes).map(|()| true)
     }
 
     /// Searches all of the guest's UNIQUE indexes for duplicates, and records the result. The indexes must agree with
@@ -128,13 +140,19 @@ impl Database {
     ///
     /// If a page cannot be read or written. The connection must not be used any more.
     pub fn record_duplicates(&mut self) -> Result<(), MachineFault> {
+        let indexes = UniqueIndex::all(&self.conn).map_err(record_fault)?;
+        self.record_duplicates_in(&indexes)
+    }
+
+    /// Replaces the record by the duplicates of these indexes.
+    fn record_duplicates_in(&mut self, indexes: &[UniqueIndex]) -> Result<(), MachineFault> {
         let conn = &self.conn;
         let record = || {
             conn.execute_batch("DROP TABLE IF EXISTS _telegraft_duplicates")?;
             conn.execute_batch(DUPLICATES_TABLE)?;
             // Otherwise the planner could conclude from an index that its keys differ.
             suspend_unique_checks(conn)?;
-            UniqueIndex::all(conn)?.iter().try_for_each(|index| record_first_duplicate(conn, index))?;
+            indexes.iter().try_for_each(|index| record_first_duplicate(conn, index))?;
             resume_unique_checks(conn)?;
             // Only DDL makes SQLite read the schema again if the entry is undone, and it has just forgotten the DDL
             // above.
@@ -154,14 +172,18 @@ fn record_fault(error: rusqlite::Error) -> MachineFault {
     fault("cannot read or write the record of duplicate keys", error)
 }
 
-/// The indexes that the record names, and that exist.
-fn recorded_indexes(conn: &Connection) -> rusqlite::Result<Vec<UniqueIndex>> {
+/// The indexes that the record names. An entry that is still open may have dropped some.
+pub(super) fn recorded_names(conn: &Connection) -> rusqlite::Result<Vec<String>> {
     if !has_duplicates(conn)? {
         return Ok(Vec::new());
     }
     let mut statement = conn.prepare("SELECT DISTINCT index_name FROM _telegraft_duplicates ORDER BY index_name")?;
-    let names: Vec<String> = statement.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
-    names.iter().filter_map(|name| UniqueIndex::named(conn, name).transpose()).collect()
+    statement.query_map([], |row| row.get(0))?.collect()
+}
+
+/// The indexes that the record names, and that exist.
+fn recorded_indexes(conn: &Connection) -> rusqlite::Result<Vec<UniqueIndex>> {
+    recorded_names(conn)?.iter().filter_map(|name| UniqueIndex::named(conn, name).transpose()).collect()
 }
 
 /// Whether each recorded key still has several rows.

@@ -7,6 +7,7 @@
 //! An index that lacked an entry may have let a second row take a UNIQUE key. [`duplicates`] keeps both rows.
 
 pub(crate) mod duplicates;
+pub(crate) mod hidden_uniqueness;
 mod unique_index;
 
 use std::{cell::Cell, collections::BTreeSet};
@@ -14,6 +15,7 @@ use std::{cell::Cell, collections::BTreeSet};
 use rusqlite::{Connection, ErrorCode};
 use telegraft_ports::{FaultKind, MachineFault};
 
+use self::hidden_uniqueness::HiddenUniquenessGuard;
 use crate::{
     connection::Database,
     errors::{fault, is_guest_error},
@@ -104,27 +106,57 @@ impl Database {
         if indexes.is_empty() {
             return Ok(IndexFindings::default());
         }
-        // A CHECK constraint may depend on the time of the entry that wrote the row, and there is no entry now.
-        self.conn.pragma_update(None, "ignore_check_constraints", true).map_err(failed)?;
-        let checked = self.check_integrity(table, should_stop);
-        self.conn.pragma_update(None, "ignore_check_constraints", false).map_err(failed)?;
-        // The pragma has expired all compiled statements.
-        self.forget_schema();
-        let Some(messages) = checked.map_err(failed)? else {
-            return Ok(IndexFindings { is_incomplete: true, ..IndexFindings::default() });
-        };
+        let mut recorded = duplicates::recorded_names(&self.conn).map_err(failed)?;
+        recorded.retain(|name| indexes.contains(name));
+        // Duplicates that are known must not use up SQLite's findings.
+        let pragma = format!("PRAGMA main.integrity_check({})", quote(table));
+        let messages = self.check_integrity(&pragma, &recorded, should_stop).map_err(failed)?;
+        let is_incomplete = messages.as_ref().is_none_or(|messages| messages.len() >= FINDINGS_MAX);
+        let messages = messages.unwrap_or_default();
         if let Some(message) = messages.iter().find(|message| message.starts_with(DAMAGED_TREE_PREFIX)) {
-            let damage = MachineFault::new(format!("the pages of the table {table} or of its indexes are damaged"));
-            return Err(damage.caused_by(message.replace('\n', " ")).with_kind(FaultKind::Damaged));
+            return Err(damage(format!("the pages of the table {table} or of its indexes are damaged"), message));
         }
-        let mut findings = IndexFindings { is_incomplete: messages.len() >= FINDINGS_MAX, ..IndexFindings::default() };
+        let duplicated = recorded.into_iter().collect();
+        let mut findings = IndexFindings { differing: BTreeSet::new(), duplicated, is_incomplete };
         messages.iter().for_each(|message| findings.add(message, &indexes));
         Ok(findings)
     }
 
-    /// Runs SQLite's check of one table (<https://www.sqlite.org/pragma.html#pragma_integrity_check>). Returns its
-    /// findings; `None` if it was stopped, took too many steps, or could not compute a value.
-    fn check_integrity(&self, table: &str, should_stop: &dyn Fn() -> bool) -> rusqlite::Result<Option<Vec<String>>> {
+    /// Checks that the pages of all tables and indexes form valid trees. Calls `should_stop` every few milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// If a page cannot be read; with [`FaultKind::Damaged`] if the pages are damaged.
+    pub fn check_pages(&mut self, should_stop: &dyn Fn() -> bool) -> Result<(), MachineFault> {
+        let checked = self.check_integrity("PRAGMA main.quick_check(1)", &[], should_stop);
+        let messages = checked.map_err(|error| fault("cannot check the database", error))?.unwrap_or_default();
+        match messages.iter().find(|message| *message != "ok" && !is_about_an_index(message)) {
+            Some(message) => Err(damage("the pages of the database are damaged".to_owned(), message)),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs one of SQLite's checks (<https://www.sqlite.org/pragma.html#pragma_integrity_check>), which accepts
+    /// duplicates in the `duplicated_indexes`. Returns its findings; `None` if it was stopped, took too many steps, or
+    /// could not compute a value.
+    fn check_integrity(
+        &mut self,
+        pragma: &str,
+        duplicated_indexes: &[String],
+        should_stop: &dyn Fn() -> bool,
+    ) -> rusqlite::Result<Option<Vec<String>>> {
+        // A CHECK constraint may depend on the time of the entry that wrote the row, and there is no entry now.
+        self.conn.pragma_update(None, "ignore_check_constraints", true)?;
+        let hidden = HiddenUniquenessGuard::new(&self.conn, duplicated_indexes);
+        let checked = self.run_bounded_check(pragma, should_stop);
+        drop(hidden);
+        self.conn.pragma_update(None, "ignore_check_constraints", false)?;
+        // That setting has expired all compiled statements.
+        self.forget_schema();
+        checked
+    }
+
+    fn run_bounded_check(&self, sql: &str, should_stop: &dyn Fn() -> bool) -> rusqlite::Result<Option<Vec<String>>> {
         let pragma = |name| self.conn.pragma_query_value(None, name, |row| row.get::<_, u32>(0)).map(u64::from);
         let steps_max = STEPS_BASE + STEPS_PER_BYTE * pragma("page_count")? * pragma("page_size")?;
         let steps = Cell::new(0);
@@ -133,7 +165,7 @@ impl Database {
             !steps.get().is_multiple_of(STEPS_PER_STOP_CHECK) || (steps.get() <= steps_max && !should_stop())
         };
         let check = || -> rusqlite::Result<Vec<String>> {
-            let mut statement = self.conn.prepare(&format!("PRAGMA main.integrity_check({})", quote(table)))?;
+            let mut statement = self.conn.prepare(sql)?;
             statement.query_map([], |row| row.get(0))?.collect()
         };
         let ends_only_the_check = |code| code == ErrorCode::OperationInterrupted || is_guest_error(code);
@@ -144,21 +176,26 @@ impl Database {
     }
 
     /// Compares all of the guest's indexes with their tables, rebuilds them where needed, and records their
-    /// [duplicates]. Returns the names of those that it has rebuilt. No guest may have the connection.
+    /// [duplicates]. Returns the names of those that it has rebuilt. No guest may have the connection. Calls
+    /// `report_progress` every few milliseconds with the table that it is comparing.
     ///
     /// # Errors
     ///
     /// As for [`Database::compare_indexes`], or if a page cannot be written. The connection must not be used any more.
-    pub fn repair_indexes(&mut self) -> Result<Vec<String>, MachineFault> {
+    pub fn repair_indexes(&mut self, report_progress: &dyn Fn(&str)) -> Result<Vec<String>, MachineFault> {
         let failed = |error| fault("cannot rebuild an index", error);
         let mut suspect_indexes = BTreeSet::new();
         for table in self.indexed_tables()? {
-            let IndexFindings { differing, duplicated, is_incomplete } = self.compare_indexes(&table, &|| false)?;
+            let never_stop = || {
+                report_progress(&table);
+                false
+            };
+            let IndexFindings { differing, duplicated, is_incomplete } = self.compare_indexes(&table, &never_stop)?;
             if is_incomplete {
                 suspect_indexes.extend(indexes_of(&self.conn, &table).map_err(failed)?);
             }
             suspect_indexes.extend(differing);
-            // The layout of an index decides which of two equal keys a search meets. A rebuild gives all replicas the
+            // The layout of an index decides which of two equal keys an upsert meets. A rebuild gives all replicas the
             // same one.
             suspect_indexes.extend(duplicated);
         }
@@ -179,6 +216,11 @@ impl Database {
         self.record_duplicates()?;
         Ok(rebuilt_indexes)
     }
+}
+
+/// The fault for a `finding` of SQLite about damaged pages.
+fn damage(message: String, finding: &str) -> MachineFault {
+    MachineFault::new(message).caused_by(finding.replace('\n', " ")).with_kind(FaultKind::Damaged)
 }
 
 /// The names of a table's indexes. The primary key of a table without row ids is the table itself, and is left out.

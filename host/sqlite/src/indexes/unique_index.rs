@@ -14,7 +14,7 @@ pub(super) struct UniqueIndex {
     pub table: String,
     terms: Vec<KeyTerm>,
     /// The WHERE clause of a partial index, without that word.
-    condition: Option<String>,
+    pub condition: Option<String>,
 }
 
 /// A column or an expression in a key.
@@ -30,6 +30,15 @@ impl KeyTerm {
     fn to_sql(&self) -> String {
         let value = if self.is_column { quote(&self.text) } else { format!("({})", self.text) };
         format!("{value} COLLATE {}", quote(&self.collation))
+    }
+
+    /// As the definition of an index would have it. An expression's text has its own collation.
+    fn describe(&self) -> String {
+        if self.is_column && !self.collation.eq_ignore_ascii_case("BINARY") {
+            format!("{} COLLATE {}", self.text, self.collation)
+        } else {
+            self.text.clone()
+        }
     }
 }
 
@@ -70,7 +79,7 @@ impl UniqueIndex {
 
     /// The key's columns and expressions, for people.
     pub fn describe_key(&self) -> String {
-        self.terms.iter().map(|term| &*term.text).collect::<Vec<_>>().join(", ")
+        self.terms.iter().map(KeyTerm::describe).collect::<Vec<_>>().join(", ")
     }
 
     /// The query for the first key that several rows have, among the rows that meet the further `conditions`.

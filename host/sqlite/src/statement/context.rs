@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use rusqlite::{Connection, limits::Limit as SqliteLimit};
+use rusqlite::{CachedStatement, Connection, limits::Limit as SqliteLimit};
 use telegraft_guest_text::LIFT;
 use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::TaskKind};
 
@@ -17,7 +17,7 @@ use crate::{
         offsets::{self, Offsets},
     },
     errors::{SqlEnd, end_call, fault, limit_reached},
-    indexes::duplicates,
+    indexes::{duplicates, hidden_uniqueness::compile_despite_duplicates},
     policy::{Mode, Policy, TOO_COMPLEX},
     program_analysis::ProgramAnalysis,
     rules::{MemoryRule, SqlRules},
@@ -36,6 +36,8 @@ pub(super) struct StatementContext<'d> {
     schema: &'d mut SchemaCache,
     pub(super) transaction: &'d mut Transaction,
     pub(super) call: &'d mut CallState,
+    /// The names of the UNIQUE indexes with duplicates, as [`Self::allow_recorded_duplicates`] has found them.
+    duplicated_indexes: Vec<String>,
 }
 
 impl<'d> StatementContext<'d> {
@@ -61,13 +63,26 @@ impl<'d> StatementContext<'d> {
             schema: &mut database.schema,
             transaction: &mut database.transaction,
             call,
+            duplicated_indexes: Vec::new(),
         })
     }
 
     /// See [`duplicates::allow_recorded_duplicates`].
     pub(super) fn allow_recorded_duplicates(&mut self) -> Result<(), SqlEnd> {
         let allow = || duplicates::allow_recorded_duplicates(self.conn, &mut self.schema.has_duplicates);
-        self.policy.as_host(allow).map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))
+        let allowed = self.policy.as_host(allow);
+        self.duplicated_indexes = allowed.map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))?;
+        Ok(())
+    }
+
+    /// Whether a UNIQUE index has duplicates. Then no statement may return to the cache.
+    pub(super) fn has_duplicates(&self) -> bool {
+        !self.duplicated_indexes.is_empty()
+    }
+
+    /// Compiles a guest's statement, or takes it from the cache.
+    pub(super) fn compile(&self, sql: &str) -> rusqlite::Result<CachedStatement<'d>> {
+        compile_despite_duplicates(self.conn, self.policy, &self.duplicated_indexes, sql)
     }
 
     /// See [`Database::is_in_short_read`].

@@ -125,7 +125,12 @@ impl<'d> PreparedStatement<'d> {
         }
         // Do not cache DDL or a PRAGMA, because the authorizer must see them each time, nor a statement whose planning
         // must be charged each time. An idle write may have work to do the next time.
-        prepared.is_cacheable = !ddl && !is_idle && !context.policy.checks_keys() && analysis.is_small && planning == 0;
+        prepared.is_cacheable = !ddl
+            && !is_idle
+            && !context.policy.checks_keys()
+            && !context.has_duplicates()
+            && analysis.is_small
+            && planning == 0;
         if prepared.statement().get_status(StatementStatus::Run) == 0 {
             prepared.require_journal(context, sql)?;
             if prepared.is_cacheable {
@@ -156,7 +161,7 @@ impl<'d> PreparedStatement<'d> {
         self.statement.take().into_iter().for_each(CachedStatement::discard);
         self.has_probes = false;
         context.policy.begin_prepare();
-        self.statement = Some(context.conn.prepare_cached(sql).map_err(|error| classify(context, error))?);
+        self.statement = Some(context.compile(sql).map_err(|error| classify(context, error))?);
         self.require_journal(context, sql)
     }
 
@@ -216,7 +221,7 @@ fn compile_counting_plans<'d>(
     let compile = |steps| {
         let meter = &context.policy.call.meter;
         meter.begin(steps, REACH_MIN);
-        let compiled = context.conn.prepare_cached(sql);
+        let compiled = context.compile(sql);
         meter.end();
         (compiled, meter.ticked_cost())
     };

@@ -93,7 +93,10 @@ fn duplicate_keys(indexes: &[DuplicatedIndex]) -> Option<Finding> {
     if indexes.is_empty() {
         return None;
     }
-    let describe = |DuplicatedIndex { table, index, key }: &DuplicatedIndex| format!("{index} on {table} ({key})");
+    let describe = |DuplicatedIndex { table, index, key, condition }: &DuplicatedIndex| match condition {
+        Some(condition) => format!("{index} on {table} ({key}) WHERE {condition}"),
+        None => format!("{index} on {table} ({key})"),
+    };
     let mut names: Vec<String> = indexes.iter().take(NAMED_INDEXES_MAX).map(describe).collect();
     if indexes.len() > NAMED_INDEXES_MAX {
         names.push(format!("{} more", indexes.len() - NAMED_INDEXES_MAX));
