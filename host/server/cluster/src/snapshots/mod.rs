@@ -6,7 +6,7 @@
 //! | `take` | how a snapshot is taken, and the log compacted behind it |
 //! | `cleanup` | the controllers that free the space of old entries, old states and abandoned transfers |
 //! | `scrubber`, `scrub` | the controller that checks stored states; how one machine is checked |
-//! | `index_check` | how that controller compares the indexes of a machine with their tables |
+//! | `index_check` | how the indexes of a machine are compared with their tables; the controller that does it after a failed read |
 //! | `send` | how the files of snapshots leave |
 //! | `folder` | the threads on which a machine's snapshots are worked on |
 
@@ -22,6 +22,7 @@ pub mod take;
 
 use self::{
     cleanup::{AbandonedTransfers, LogCompaction, StateSweeper},
+    index_check::SuspectChecks,
     schedule::SnapshotSchedule,
     scrubber::Scrubber,
     take::SnapshotTaker,
@@ -37,4 +38,5 @@ pub fn start_controllers(machines: &Machines) {
     controllers.start(StateSweeper { running: running.clone() });
     controllers.start(AbandonedTransfers { host: host.clone(), running: running.clone() });
     controllers.start(Scrubber::new(host.clone(), running.clone()));
+    controllers.start(SuspectChecks { running: running.clone(), damage: machines.shared.damage.clone() });
 }

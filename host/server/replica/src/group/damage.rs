@@ -1,9 +1,9 @@
 //! Machines whose data is to be rebuilt on this host, because it is damaged or because an operator has asked for it.
 //! Owns which ones, and what an operator should know about the damage. The host keeps running meanwhile (see
-//! `machines::rebuild`).
+//! `machines::rebuild`). Also owns the machines that are only suspected of damage, and are checked first.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
@@ -23,6 +23,8 @@ pub struct DamageTracker {
     changed: Notify,
     /// What RocksDB has found in a table of the log that it could not merge.
     log_table: watch::Sender<Option<String>>,
+    /// The machines in which a read has met an [inconsistency](MachineFault::is_inconsistency), until they are checked.
+    suspects: watch::Sender<BTreeSet<u64>>,
 }
 
 #[derive(Default)]
@@ -91,6 +93,21 @@ impl DamageTracker {
     /// Requests a rebuild again after it has failed. A newer request takes precedence.
     pub fn retry_rebuild(&self, group: u64, trusted: Index) {
         self.state.lock().waiting.entry(group).or_insert(trusted);
+    }
+
+    /// Has the indexes and the pages of a machine checked.
+    pub fn add_suspect(&self, group: u64) {
+        self.suspects.send_if_modified(|suspects| suspects.insert(group));
+    }
+
+    /// Records that a suspected machine was checked.
+    pub fn remove_suspect(&self, group: u64) {
+        self.suspects.send_if_modified(|suspects| suspects.remove(&group));
+    }
+
+    /// The machines that wait for that check.
+    pub fn watch_suspects(&self) -> watch::Receiver<BTreeSet<u64>> {
+        self.suspects.subscribe()
     }
 
     /// Records what RocksDB has `found` in a table of the log.

@@ -255,6 +255,17 @@ impl GroupState {
         self.status.halt_for_data(|| self.damage.report(self.id, fault));
     }
 
+    /// Like [`Self::report_damage`], for the fault of a read. If no checksum has shown the damage, the usual cause is an
+    /// index that differs from its table. All replicas and snapshots may have that index, so each replica that a client
+    /// tries would set its data aside in vain. Therefore the machine is only checked.
+    pub fn report_damage_in_read(&self, fault: &MachineFault) {
+        if fault.is_inconsistency {
+            self.damage.add_suspect(self.id);
+        } else {
+            self.report_damage(fault);
+        }
+    }
+
     /// Why no other host should be stopped now: the machine waits here, and is about to move to this host's engine.
     pub fn pending_engine_change(&self, host: &HostState) -> Option<String> {
         // A replica that waits may not have applied the newest changes of members.

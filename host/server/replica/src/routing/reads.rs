@@ -96,8 +96,9 @@ impl<T> ReadJob<T> {
     /// Runs the read, and sends the answer unless the read was canceled. If this host lacks resources such as memory or
     /// files, only this read fails. Returns the fault only if the machine's data is damaged.
     fn run(self, group: &GroupState, cancellation: &Cancellation) -> Option<MachineFault> {
+        let answer = group.run_read(|| (self.query)(cancellation)).transpose()?.map_err(explain_inconsistency);
         // A replica that is stopping may have removed its files, so a failure is expected then, and is not logged.
-        let answer = group.run_read(|| (self.query)(cancellation)).transpose()?.inspect_err(|fault| {
+        let answer = answer.inspect_err(|fault| {
             if !group.folder.is_closed() {
                 tracing::error!(name = self.name, fault = %chain(fault), "a read failed on this host");
             }
@@ -106,6 +107,16 @@ impl<T> ReadJob<T> {
         let _ = self.answer.send(answer);
         damage
     }
+}
+
+/// Replaces the words of an inconsistency, which advise a rebuild. It is not known yet whether one would help.
+fn explain_inconsistency(fault: MachineFault) -> MachineFault {
+    if !fault.is_inconsistency {
+        return fault;
+    }
+    let message = "SQLite has called the database malformed, although its pages have their checksums. This host now checks \
+                   the indexes and the pages, and repairs them; see docs/operating/repair/indexes.md";
+    MachineFault::new(message).into_inconsistency()
 }
 
 /// The threads that answer the reads of all machines. They live as long as the process.
@@ -349,7 +360,7 @@ impl ReadRouter {
             }
             let _ = pending.started_at.set(now);
             if let Some(fault) = job.run(&group, &pending.cancellation) {
-                group.report_damage(&fault);
+                group.report_damage_in_read(&fault);
             }
         }));
         let settings = &self.host.settings;
