@@ -179,6 +179,34 @@ async fn an_entry_that_fails_on_all_replicas_is_named_and_can_be_skipped() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_only_replica_tries_a_failing_entry_again_on_rebuilt_data() -> Result<()> {
+    let cluster = start(1, &[1], "inconsistency").await?;
+    boom(&cluster, "kv.v1.Kv/Put").await?;
+    let until_entry_fails = async || {
+        until("the replica names the entry", PATIENCE, async || {
+            let halted = replica(&cluster, 1).await?.halted;
+            ensure!(halted.contains("--skip"), "{halted}");
+            Ok(())
+        })
+        .await
+    };
+    until_entry_fails().await?;
+    // The host keeps the halt across a rebuild once it has recorded it.
+    let crashes = cluster.host(1)?.data_dir().join("crashes");
+    until("the halt is recorded", PATIENCE, async || {
+        ensure!(std::fs::read_to_string(&crashes)?.contains("failed"));
+        Ok(())
+    })
+    .await?;
+    cluster.host(1)?.simulate("")?;
+    run(&cluster, &["machine", "rebuild", MACHINE]).await?.json()?;
+    until_entry_fails().await?;
+    resume(&cluster, &[]).await?;
+    until_serving(&cluster, "before boom later").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replica_on_which_alone_an_entry_fails_continues_from_the_state_of_another() -> Result<()> {
     let cluster = start(3, &[3], "inconsistency").await?;
     until("the write is applied", PATIENCE, async || put(&cluster, MACHINE, "boom").await?.json()).await?;

@@ -40,7 +40,7 @@ const POLL_PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::f
 /// How a machine is to continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResumeMode {
-    /// The replicas that crashes have halted try again.
+    /// The replicas that crashes or a failing entry have halted try again.
     Again,
     /// All replicas record this entry as failed.
     Skip(Index),
@@ -184,24 +184,29 @@ fn plan_order(record: &MachineRecord, mode: ResumeMode, standings: &Standings) -
             Ok(order)
         }
         ResumeMode::Again if answered().any(|standing| standing.halt() == Halt::Engine) => Err(format!(
-            "no crash has halted {name}, but it waits for another engine: see `telegraft status --machine {name}`"
+            "{name} waits for another engine, so trying again would not help: see `telegraft status --machine {name}`"
         )),
-        ResumeMode::Again => Err(format!("no crash has halted {name} on a host that answers: nothing was changed")),
+        ResumeMode::Again => Err(format!(
+            "neither a crash nor a failing entry has halted {name} on a host that answers: nothing was changed"
+        )),
         ResumeMode::Skip(skip) => {
+            let is_named = answered().any(|standing| standing.halt() == Halt::Crashes && standing.crashed_at == skip);
+            let advice = if is_named {
+                format!("Run `telegraft machine resume {name}`, so that the halted hosts try it again")
+            } else {
+                format!("`telegraft status --machine {name}` says what the machine needs")
+            };
             if let Some((id, _)) = standings
                 .iter()
                 .find(|(_, standing)| standing.as_ref().is_some_and(|standing| standing.applied_index >= skip))
             {
                 return Err(format!(
                     "host {id} has applied entry {skip}, so a client may have its result, and it cannot be recorded as failed. \
-                     Run `telegraft machine resume {name}`, so that the halted hosts try it again"
+                     {advice}"
                 ));
             }
-            if !answered().any(|standing| standing.halt() == Halt::Crashes && standing.crashed_at == skip) {
-                return Err(format!(
-                    "no host has halted {name} because of crashes at entry {skip}: `telegraft status --machine {name}` \
-                     says what it needs"
-                ));
+            if !is_named {
+                return Err(format!("no host has halted {name} at entry {skip}. {advice}"));
             }
             all_halted(standings, record, &[Halt::Crashes, Halt::Engine, Halt::Data])?;
             Ok(ResumeMachine { skip, ..order })
@@ -290,6 +295,8 @@ mod tests {
         assert!(
             ordered(ResumeMode::Skip(8), [crashed(), crashed(), crashed()]).unwrap_err().contains("no host has halted")
         );
+        let mistyped = ordered(ResumeMode::Skip(6), [crashed(), crashed(), crashed()]).unwrap_err();
+        assert!(mistyped.contains("has applied entry 6") && mistyped.contains("telegraft status"), "{mistyped}");
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! `telegraft machine resume`: continues a machine that crashes or a failing entry have halted, or whose engine no host has any more.
+//! `telegraft machine resume`: continues a machine that crashes or a failing entry have halted, or whose engine no
+//! host has any more.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
-  telegraft machine resume orders                  the hosts that crashes have halted try again
+  telegraft machine resume orders                  the halted replicas try again
   telegraft machine resume orders --skip 5120      all hosts record entry 5120 as failed, and continue after it
   telegraft machine resume orders --new-engine     all hosts were upgraded before any had applied the whole log
 
