@@ -20,7 +20,8 @@ function clientOf(machine: string) {
   const hosts = [...new Set([host.value.address, ...addresses])].map((address) =>
     /:\d+$/.test(address) ? address : `${address}:${HAS_TLS ? 443 : 80}`,
   );
-  const client = new Client(hosts, { tls: HAS_TLS, token: token || undefined }).machine(machine);
+  // On a network, only a host with `insecure` serves the console without TLS.
+  const client = new Client(hosts, { tls: HAS_TLS, token: token || undefined, allowPlaintextToken: true }).machine(machine);
   current = { token, machine, client };
   return client;
 }

@@ -25,7 +25,7 @@ from ._place import Place
 from ._reply import Reply, decoded
 from ._source import Machine, Source
 from ._subscription import Event, Events, Item
-from ._token import Token, Tokens
+from ._token import Token, Tokens, refuse_plaintext
 from ._uplink import Uplink
 
 # Number of log entries after which a write expires: half of those for which a machine remembers sessions.
@@ -81,25 +81,30 @@ class Client(Source):
         timeout: float = 30,
         attempt_timeout: float = 2,
         stream: bool = False,
+        allow_plaintext_token: bool = False,
     ) -> None:
         """Creates a client of the machine `main`. It connects at the first call.
 
         Args:
             hosts: Client addresses, such as `127.0.0.1:7400`.
-            token: A bearer token or JWT. Without `tls`, anyone on the network can read it. A function is called before
-                the first call, and whenever a host refuses the token; calls and subscriptions then continue with the new
-                one. They fail if the function does, or if the new token is refused too. It cannot be interrupted, so it
-                needs its own time limit.
+            token: A bearer token or JWT. It needs `tls`, unless all hosts are on this computer. A function is called
+                before the first call, and whenever a host refuses the token; calls and subscriptions then continue with
+                the new one. They fail if the function does, or if the new token is refused too. It cannot be interrupted,
+                so it needs its own time limit.
             tls: Connects with TLS; the result of `grpc.ssl_channel_credentials`.
             timeout: Time limit of a call with all its retries, in seconds.
             attempt_timeout: Time limit of a call's first attempt, in seconds. It doubles after each slow attempt. Large
                 calls get time to be sent in addition.
             stream: Sends calls in one stream for each host, which is cheaper for hosts if there are many at a time.
+            allow_plaintext_token: Sends the token without `tls` to other computers too, although anyone on the network
+                can read it.
         """
         self._tokens = Tokens(token)
         self._hosts = [Host(address, tls) for address in ([hosts] if isinstance(hosts, str) else hosts)]
         if not self._hosts:
             raise ValueError("a client needs the address of at least one host")
+        if token is not None and tls is None and not allow_plaintext_token:
+            refuse_plaintext(host.address for host in self._hosts)
         self._timeout, self._attempt_timeout, self._stream = timeout, attempt_timeout, stream
         self._consistency = Consistency.AT_LEAST
         # Whether the module may keep this view's calls waiting.

@@ -1,14 +1,34 @@
 """The token of a client: when it is replaced, and that concurrent calls ask for a new one only once."""
 
+import ipaddress
 import os
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import grpc
 
 from ._error import Applied, Error
 from ._forks import GATE
+
+
+def refuse_plaintext(addresses: Iterable[str]) -> None:
+    """Raises `ValueError` unless a token stays on this computer when it is sent to these addresses without TLS."""
+    for address in addresses:
+        if not _is_loopback(address):
+            raise ValueError(
+                f"anyone on the network could read a token that is sent to {address} without TLS: "
+                "set `tls`, or else `allow_plaintext_token`"
+            )
+
+
+def _is_loopback(address: str) -> bool:
+    name = address.rpartition(":")[0]
+    try:
+        return ipaddress.ip_address(name.strip("[]")).is_loopback
+    except ValueError:
+        # These names are reserved for loopback (RFC 6761).
+        return name.lower().rpartition(".")[2] == "localhost"
 
 
 class Token:

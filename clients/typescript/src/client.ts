@@ -18,6 +18,7 @@ import { type Attempt, Host, PAUSES_MS, REMEMBERED_MS } from "./host.js";
 import { Kept } from "./kept.js";
 import { LiveSet } from "./live.js";
 import { Place } from "./place.js";
+import { firstRemote } from "./plaintext.js";
 import type { Edit, LiveRead } from "./read.js";
 import { Seen } from "./seen.js";
 import { type Source, Subscription as Events } from "./subscription.js";
@@ -51,13 +52,15 @@ export type Consistency = keyof typeof CONSISTENCIES;
 /** The settings of a `Client`. */
 export interface Options {
   /**
-   * A bearer token or JWT. Without `tls`, anyone on the network can read it. A function is called before the first call,
-   * and whenever a host refuses the token; calls and subscriptions then continue with the new one. They fail if the
+   * A bearer token or JWT. It needs `tls`, unless all hosts are on this computer. A function is called before the first
+   * call, and whenever a host refuses the token; calls and subscriptions then continue with the new one. They fail if the
    * function does, or if the new token is refused too. After a login or a logout, call `changeUser`.
    */
   token?: string | FreshToken;
   /** Connects with TLS. */
   tls?: boolean;
+  /** Sends tokens without `tls` to other computers too, although anyone on the network can read them. */
+  allowPlaintextToken?: boolean;
   /** Time limit of a call with all its retries, unless the call has its own `timeoutMs`; 30,000 by default. */
   timeoutMs?: number;
   /** Time limit of a call's first attempt; 2,000 by default. It doubles after each slow attempt. Large calls get more. */
@@ -99,6 +102,8 @@ interface Cluster {
   leaders: Map<string, Host>;
   tunnels: Tunnel[];
   options: Options;
+  /** A host that must get no token, because others could read it on its way. */
+  plaintextHost: string | undefined;
   machines: Kept<Machine>;
   user: User;
   generation: number;
@@ -134,7 +139,8 @@ export class Client implements Transport {
     if (wrong !== undefined)
       throw new TypeError(`"${wrong}" is not an address: write HOST:PORT, for example 127.0.0.1:7400`);
     if (hosts.length === 0) throw new TypeError("a client needs the address of at least one host");
-    const user = new User(options.token);
+    const plaintextHost = options.tls || options.allowPlaintextToken ? undefined : firstRemote(hosts);
+    const user = new User(options.token, plaintextHost);
     if (options.stream && !options.transport)
       throw new TypeError("`stream` needs gRPC as the `transport`: see the README");
     if (options.socket && options.transport) throw new TypeError("`socket` works only without a `transport`");
@@ -146,7 +152,7 @@ export class Client implements Transport {
     // Only `user` keeps the token, in a field that is not printed.
     options = { ...options, token: undefined };
     const subscriptions: Cluster["subscriptions"] = new Set();
-    const known = { leaders: new Map(), machines: new Kept<Machine>() };
+    const known = { leaders: new Map(), machines: new Kept<Machine>(), plaintextHost };
     this.cluster = { hosts: all, ...known, tunnels, options, user, generation: 0, isClosed: false, subscriptions };
     this.state = this.stateOf("", all[0]);
   }
@@ -189,7 +195,7 @@ export class Client implements Transport {
    */
   changeUser(token: string | FreshToken | undefined): void {
     const { user, hosts, subscriptions, machines, isClosed } = this.cluster;
-    this.cluster.user = new User(token);
+    this.cluster.user = new User(token, this.cluster.plaintextHost);
     this.cluster.generation++;
     user.leave();
     for (const subscription of subscriptions) subscription.close();

@@ -60,6 +60,8 @@ export async function connectPage({ testUser, hosts: others, ...options }: PageO
   }
   const own = `${location.hostname}:${location.port || (tls ? 443 : 80)}`;
   const addresses = [...new Set([own, ...(others ?? hosts)])];
-  const client = new Client(addresses, { tls, preferFirst: true, ...options, ...(user && { token: `test-user:${user}` }) });
+  // A test user's token is no secret.
+  const asTestUser = user ? { token: `test-user:${user}`, allowPlaintextToken: true } : {};
+  const client = new Client(addresses, { tls, preferFirst: true, ...options, ...asTestUser });
   return { client, values, testUser: user?.split(":")[0] };
 }

@@ -2,6 +2,7 @@
 
 import { Code } from "@connectrpc/connect";
 import { TelegraftError } from "./error.js";
+import { refuseToken } from "./plaintext.js";
 
 /** Returns a token that is valid now. */
 export type FreshToken = () => string | Promise<string>;
@@ -29,17 +30,23 @@ export class Token {
 /** Where a client gets its token. */
 export class Tokens {
   readonly #fresh?: FreshToken;
+  readonly #plaintextHost?: string;
   #current?: Token;
   #asked?: Promise<Token>;
 
-  constructor(source: string | FreshToken | undefined) {
+  /** With a `plaintextHost`, any token is refused: others could read it on its way there. */
+  constructor(source: string | FreshToken | undefined, plaintextHost?: string) {
+    if (source !== undefined) refuseToken(plaintextHost);
+    this.#plaintextHost = plaintextHost;
     if (typeof source === "function") this.#fresh = source;
     else this.#current = Object.assign(new Token(source), { principal: "" });
   }
 
   /** The source for a call with these headers. One that brings its own token must not have the client's replaced. */
   unlessIn(own: HeadersInit | undefined): Tokens {
-    return own && new Headers(own).has("authorization") ? new Tokens(undefined) : this;
+    if (!own || !new Headers(own).has("authorization")) return this;
+    refuseToken(this.#plaintextHost);
+    return new Tokens(undefined);
   }
 
   /** The token for the next attempt. */

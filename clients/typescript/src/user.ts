@@ -11,8 +11,8 @@ export class User {
   hasLeft = false;
   readonly #calls = new Set<() => void>();
 
-  constructor(token: string | FreshToken | undefined) {
-    this.tokens = new Tokens(token);
+  constructor(token: string | FreshToken | undefined, plaintextHost: string | undefined) {
+    this.tokens = new Tokens(token, plaintextHost);
   }
 
   /** Runs a call with a signal that aborts with the caller's own, and when the user leaves. */

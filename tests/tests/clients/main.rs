@@ -170,6 +170,7 @@ async fn the_python_library_applies_each_write_once() -> Result<()> {
     project
         .run(&python, &["-c", "import stock_client; from mirror_client import *; UsersClient.get_url, UsersClient.import_, RoomsClient"])
         .await?;
+    project.run(&python, &["-c", include_str!("plaintext.py")]).await?;
     project.write_example(&cluster, "python", "example.py")?;
     assert_eq!(project.run(&python, &["example.py"]).await?, EXAMPLE_OUTPUT);
 
@@ -218,6 +219,8 @@ async fn the_typescript_library_applies_each_write_once() -> Result<()> {
     project.run("node", &["program/stock_pb.js"]).await?;
     assert_eq!(project.run("node", &["program/example.js"]).await?, EXAMPLE_OUTPUT);
 
+    fs::write(project.path("program/plaintext.js"), include_str!("plaintext.js"))?;
+    project.run("node", &["program/plaintext.js"]).await?;
     fs::write(project.path("program/closing.js"), include_str!("closing.js"))?;
     project.run("node", &["--expose-gc", "program/closing.js", &addresses(&cluster)[0]]).await?;
 

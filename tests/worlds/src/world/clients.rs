@@ -59,15 +59,20 @@ pub struct Clients {
 pub fn connect(stage: &Stage, hosts: &[u8], token: &str) -> Result<Client> {
     let timeout = Duration::from_millis(stage.pick(&[700, 3_000]));
     let attempt_timeout = Duration::from_millis(400);
-    let options =
-        Options { token: Some(token.to_owned()), timeout, attempt_timeout, stream: stage.one_in(3), tls: None };
+    let options = Options {
+        token: Some(token.to_owned()),
+        timeout,
+        attempt_timeout,
+        stream: stage.one_in(3),
+        ..Options::default()
+    };
     Ok(Client::new(hosts.iter().copied().map(address), options)?.with_expiry(SESSION_ENTRIES / 2))
 }
 
 /// Creates a client of one host that gives each call a single attempt of this length.
 pub fn connect_for_attempts(stage: &Stage, host: u8, timeout: Duration) -> Result<Client> {
     let token = Some(ADMIN_TOKEN.to_owned());
-    let options = Options { token, timeout, attempt_timeout: timeout, stream: stage.one_in(3), tls: None };
+    let options = Options { token, timeout, attempt_timeout: timeout, stream: stage.one_in(3), ..Options::default() };
     Ok(Client::new([address(host)], options)?.with_expiry(SESSION_ENTRIES / 2))
 }
 
