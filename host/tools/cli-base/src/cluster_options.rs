@@ -23,6 +23,7 @@ const CA_VARIABLE: &str = "TELEGRAFT_CA";
 const CERT_VARIABLE: &str = "TELEGRAFT_CERT";
 const KEY_VARIABLE: &str = "TELEGRAFT_KEY";
 const TOKEN_FILE_VARIABLE: &str = "TELEGRAFT_TOKEN_FILE";
+const PLAINTEXT_VARIABLE: &str = "TELEGRAFT_ALLOW_PLAINTEXT_TOKEN";
 
 /// The variables that a profile replaces.
 const SINGLE_VARIABLES: [&str; 6] =
@@ -53,6 +54,10 @@ pub struct ClusterOptions {
     /// TELEGRAFT_TOKEN_FILE]
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
+    /// Send the token without TLS also to other computers, although anyone on the network can read it [env:
+    /// TELEGRAFT_ALLOW_PLAINTEXT_TOKEN=true]
+    #[arg(long, global = true)]
+    allow_plaintext_token: bool,
     /// Call as a test user of `telegraft dev`, perhaps with further roles
     #[arg(long = "as", global = true, value_name = "NAME[:ROLE,ROLE]")]
     test_user: Option<String>,
@@ -81,6 +86,9 @@ impl ClusterOptions {
     ///
     /// Fails if a file cannot be used, or if the sources may be of different clusters.
     pub fn apply(&self, command: &CommandCluster) -> Result<Vec<String>, Failure> {
+        if self.allow_plaintext_token || variable(PLAINTEXT_VARIABLE).is_some_and(|value| value == "true") {
+            token::allow_plaintext();
+        }
         let named_hosts = self.named_hosts(command);
         match self.choose_profile(command, variable)? {
             Some(path) => self.apply_profile(&path, named_hosts, &command.further_hosts),

@@ -161,8 +161,9 @@ impl Connection {
     /// Connects to the host at `address`, in a single attempt. The connection names no machine yet. The error of a
     /// failed TLS handshake includes advice, if there is any.
     async fn open(address: &str, timeout: Timeout) -> Result<Self, ConnectError> {
-        let endpoint = endpoint(address)
-            .map_err(|message| ConnectError { message, has_tls_advice: address.starts_with(HTTPS) })?;
+        // The endpoint of a well-formed address fails only for reasons of TLS.
+        let endpoint =
+            endpoint(address).map_err(|message| ConnectError { message, has_tls_advice: port_of(address).is_ok() })?;
         let channel = secure::open_channel(endpoint, timeout.for_ordinary_call().min(CONNECT_TIMEOUT_MAX)).await;
         let channel = channel.map_err(|error| match HandshakeError::find_in(&error).and_then(secure::advice) {
             Some(advice) => ConnectError { message: format!("{}; {advice}", root_cause(&error)), has_tls_advice: true },
@@ -359,11 +360,14 @@ pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
 ///
 /// # Errors
 ///
-/// Returns a message that says what an address must look like.
+/// Returns a message that says what an address must look like, or that this process's token may not be sent there.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     let endpoint = parse_address(address)?;
     if address.starts_with(HTTPS) {
         secure::require_tls()?;
+    }
+    if token::current().is_some() {
+        token::check_route(address)?;
     }
     Ok(endpoint)
 }
