@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use telegraft_directory::records;
+use telegraft_directory::{ACCESS_REQUIRED_KEY, records};
 use telegraft_proto::{
     Selector,
     internal::{ClusterRecords, RuleKind, SavedWebhook, Setting},
@@ -28,6 +28,16 @@ pub fn access_configuration(plan: &Plan) -> ClusterRecords {
         configuration: saved.configuration.iter().filter(|key| is_access_key(key)).cloned().collect(),
         ..ClusterRecords::default()
     }
+}
+
+/// The records that turn access control on. `None` unless a plan's records show that their cluster has had it.
+pub fn closing_records(plan: &Plan) -> Option<ClusterRecords> {
+    let saved = plan.records.as_ref()?;
+    let stored = saved.configuration.iter().find(|key| key.name == ACCESS_REQUIRED_KEY);
+    // With managed certificates, it is on by default.
+    let was_closed = stored.map_or(saved.client_authority.is_some(), |key| key.value == "true");
+    let key = Setting { name: ACCESS_REQUIRED_KEY.to_owned(), value: "true".to_owned() };
+    was_closed.then(|| ClusterRecords { configuration: vec![key], ..access_configuration(plan) })
 }
 
 fn is_access_key(key: &Setting) -> bool {

@@ -12,6 +12,7 @@
 //! | `records` | saving and restoring the cluster's records, such as its tokens |
 //! | `restore_machine` | the restore of one machine |
 //! | `restore_all`, `init` | the restore of a whole cluster, and `cluster init --from` |
+//! | `closing` | turning access control on before a closed cluster's machines arrive |
 //! | `unfinished` | the cluster's record of such a restore, and `cluster abandon-restore` |
 //! | `moment` | the calls about which restored machines would disagree |
 //! | `template_drift` | the note about restored machines that lack their templates' modules |
@@ -19,6 +20,7 @@
 //! | `salvage` | the recovery of a machine that has lost its majority |
 
 mod choice;
+mod closing;
 mod cluster;
 mod failures;
 pub mod init;

@@ -1,6 +1,6 @@
-//! Carries out the restore of a whole cluster: first the records that machines need, then the machines, several at a
-//! time, and then the other records. An interrupted restore prints a command that continues it, and that command leaves
-//! alone the machines that are already restored.
+//! Carries out the restore of a whole cluster: first access control and the records that machines need, then the
+//! machines, several at a time, and then the other records. An interrupted restore prints a command that continues it,
+//! and that command leaves alone the machines that are already restored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use telegraft_cli_base::{
     signals::StopSignals,
     streams::stderr_line,
 };
-use telegraft_directory::{ClusterFeature, MAIN_GROUP, MAIN_NAME, records::counts};
+use telegraft_directory::{ACCESS_REQUIRED_KEY, ClusterFeature, MAIN_GROUP, MAIN_NAME, records::counts};
 use telegraft_proto::{
     Selector,
     internal::ClusterRecords,
@@ -36,6 +36,7 @@ use telegraft_wasm::Compiler;
 
 use super::{
     choice::{init_command, restore_command},
+    closing,
     failures::{escape_line, restore_failure, unusable_backup_failure, warn},
     moment, projects,
     records::{NO_RECORDS_NOTE, RecordsReport, describe_counts},
@@ -56,9 +57,6 @@ const AT_ONCE: usize = 4;
 const BUSY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two such attempts.
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
-/// What a failure adds if it has kept the keys of access control from being restored.
-const ACCESS_KEYS_NOTE: &str = "The backup's keys of access control come last, so this cluster may still be open to \
-                                everyone. `telegraft whoami` says whether it is";
 
 /// What is restored, and how.
 #[derive(Clone, Copy, Default)]
@@ -206,6 +204,13 @@ pub async fn run<'p>(
         let replace = options.replace && options.continues.is_none();
         report.send(connection, first, replace).await.map_err(|failure| with_advice(failure, &options))?;
     }
+    let mut has_closed = false;
+    if record_steps.is_some()
+        && let Some(closing_records) = records::closing_records(plan)
+    {
+        let closed = closing::close_if_open(connection, &closing_records, options.replace, &mut report).await;
+        has_closed = closed.map_err(|failure| with_advice(failure, &options))?;
+    }
     let mut signals = StopSignals::without_hangup()?;
     // An earlier attempt may have left interim machines with groups after this one. In a cluster that `init --from` has
     // created, these are all groups after that of the first `main`.
@@ -243,14 +248,12 @@ pub async fn run<'p>(
     let among = Selector(if options.selector.is_empty() { "*" } else { options.selector });
     let mismatches = projects::compare(connection, &names, among).await;
     if record_steps.is_some() {
-        // This makes the last call, because the caller may have no permission afterwards.
+        // The caller may have no permission after this, unless it has the restore's own token.
         if rest.is_none() {
             let restore_steps = RestoreSteps { connection, plan, compiler, options };
-            rest = restore_steps.finish_records(&mut report).await.err();
+            rest = restore_steps.finish_records(has_closed, &mut report).await.err();
         }
-        if !records::access_configuration(plan).configuration.is_empty() {
-            rest = rest.map(|failure| failure.with_note(ACCESS_KEYS_NOTE));
-        }
+        closing::revoke_token(connection).await;
     }
     let records = record_steps.map(|_| report);
     Ok(RestoreReport {
@@ -380,15 +383,19 @@ impl RestoreSteps<'_> {
     }
 
     /// Tells the cluster that its records are restored, and restores the keys of access control. They must come in this
-    /// order, because those keys may refuse the caller.
-    async fn finish_records(self, report: &mut RecordsReport) -> Result<(), Failure> {
+    /// order, because those keys may refuse the caller. If the restore `has_closed` the cluster, that key is done.
+    async fn finish_records(self, has_closed: bool, report: &mut RecordsReport) -> Result<(), Failure> {
         let Self { connection, plan, options, .. } = self;
         if report.refused().is_empty() {
             unfinished::report_restored_records(connection).await?;
         }
-        let sent = report.send(connection, &records::access_configuration(plan), options.replace).await;
+        let mut access_keys = records::access_configuration(plan);
+        if has_closed {
+            access_keys.configuration.retain(|key| key.name != ACCESS_REQUIRED_KEY);
+        }
+        let sent = report.send(connection, &access_keys, options.replace).await;
         if sent.is_err() {
-            // A cluster that may still be open must not look complete. The user learns of the first failure only.
+            // A cluster that lacks these keys must not look complete. The user learns of the first failure only.
             let intent = RestoreIntent {
                 command: options.command_to_continue(plan),
                 names: Vec::new(),
