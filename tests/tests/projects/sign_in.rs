@@ -11,6 +11,7 @@ use telegraft_proto::{
 use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::at,
+    http,
     polling::{PATIENCE, until},
     ports::PortBlock,
     sign_in::{Browser, CLIENT_SECRET, Provider},
@@ -333,21 +334,23 @@ async fn status_names_a_provider_that_is_down_but_not_one_that_refuses_a_code() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deploy_warns_of_sign_in_on_hosts_that_let_anyone_in() -> Result<()> {
-    let desk = Desk::start(1).await?;
+async fn an_open_host_refuses_anonymous_calls_under_the_domain_of_a_project_with_sign_in() -> Result<()> {
     let provider = Provider::start("127.0.0.1:0").await?;
-    let open = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
-    let (project, _) = PROJECT.split_once("providers.").context("no provider")?;
-    let (plain, _) = PROJECT.split_once("[sign_in]").context("no sign-in")?;
-    let file = desk.0.file("telegraft.toml").display().to_string();
-    fs::write(desk.0.file("orders.wasm"), telegraft_fixtures::ORDERS)?;
-    for (text, warns) in [(plain.to_owned(), false), (format!("{project}{}", provider.toml("work")), true)] {
-        fs::write(&file, text)?;
-        let ran = at(open.client(1)?, &["deploy", file.as_str(), "--dry-run"]).await?;
-        ensure!(ran.stderr.contains("keep no anonymous caller out") == warns, "{ran:?}");
+    let folder = tempfile::tempdir()?;
+    let key_file = folder.path().join("key");
+    fs::write(&key_file, "ab".repeat(32))?;
+    let plan = Plan::default();
+    let tables = format!("{}\n[secrets]\nkey_file = {key_file:?}\n", plan.tables);
+    let open = Cluster::start_with(Plan { hosts: 1, tables, ..plan }).await?;
+    fs::write(folder.path().join("orders.wasm"), telegraft_fixtures::ORDERS)?;
+    let project = "name = 'desk'\ndomains = ['desk.test']\nmachines.front.module = 'orders.wasm'\n\
+                   [sign_in]\ngrants = ['write@front']\n";
+    fs::write(folder.path().join("telegraft.toml"), format!("{project}{}", provider.toml("work")))?;
+    at(open.client(1)?, &["--json", "deploy", &folder.path().to_string_lossy()]).await?.json()?;
+    for (name, status) in [("desk.test", 401), ("127.0.0.1", 200)] {
+        let headers = [("host", name), ("content-type", "application/json"), ("telegraft-machine", "front")];
+        let page = http::send(open.client(1)?.address(), "POST /orders.v1.Papers/List", &headers, "{}").await?;
+        ensure!(page.status == status, "{name}: {page:?}");
     }
-    let ran = desk.0.run(1, ADMIN, "deploy FOLDER --dry-run").await?;
-    ensure!(ran.code == 0 && !ran.stderr.contains("anonymous"), "{ran:?}");
-    open.passed()?;
-    desk.0.cluster.passed()
+    open.passed()
 }

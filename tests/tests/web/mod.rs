@@ -10,6 +10,7 @@ mod console;
 mod grpc;
 mod hostile;
 mod naming;
+mod open_hosts;
 mod proxies;
 pub mod socket;
 mod transports;

@@ -31,7 +31,7 @@ use crate::{
     credentials::{Authenticator, Credentials, DirectoryRecords, Purpose, identify_for_repair, now_us},
     logins::{self, Logins},
     visitor_limits::{LimitedCall, OpenCall, VisitorLimits},
-    visitors::{DevPageRequest, VisitorRulesCache},
+    visitors::{ProjectRequest, VisitorRulesCache},
     who::{Scope, Who, full_name},
 };
 
@@ -216,16 +216,13 @@ impl Guard {
         Ok(())
     }
 
-    /// Returns the caller of a request with these `extensions`. After a [`DevPageRequest`], it needs permissions.
-    pub async fn apply_dev_rules(&self, who: Who, extensions: &Extensions) -> Result<Who, Refusal> {
-        if extensions.get::<DevPageRequest>().is_none() {
-            return Ok(who);
-        }
-        self.require_permissions(who).await
+    /// Returns the caller of a request with these `extensions`. Under a project's access rules, it needs permissions.
+    pub async fn apply_project_rules(&self, who: Who, extensions: &Extensions) -> Result<Who, Refusal> {
+        if ProjectRequest::is_under_access_rules(extensions) { self.require_permissions(who).await } else { Ok(who) }
     }
 
     /// Returns a caller that needs permissions even on an open host.
-    async fn require_permissions(&self, who: Who) -> Result<Who, Refusal> {
+    pub async fn require_permissions(&self, who: Who) -> Result<Who, Refusal> {
         let mut who = who.with_need_of_permission();
         Box::pin(self.confirm_roles(&mut who)).await.map(|()| who)
     }
@@ -283,8 +280,8 @@ impl Guard {
 
     /// Keeps the credentials of a stream of calls, whose request has these `extensions`.
     pub fn stream_credentials(&self, credentials: Credentials, extensions: &Extensions) -> StreamCredentials {
-        let is_from_dev_page = extensions.get::<DevPageRequest>().is_some();
-        StreamCredentials { guard: self.clone(), credentials, is_from_dev_page }
+        let is_under_access_rules = ProjectRequest::is_under_access_rules(extensions);
+        StreamCredentials { guard: self.clone(), credentials, is_under_access_rules }
     }
 
     /// Keeps the credentials of a call that may be a subscription.
@@ -464,8 +461,8 @@ impl Guard {
 pub struct StreamCredentials {
     guard: Guard,
     credentials: Credentials,
-    /// Whether the stream began as a [`DevPageRequest`].
-    is_from_dev_page: bool,
+    /// Whether the stream began as a [`ProjectRequest`] with access rules.
+    is_under_access_rules: bool,
 }
 
 impl StreamCredentials {
@@ -476,6 +473,6 @@ impl StreamCredentials {
     /// Refuses a token that has expired or was revoked, or of which this host cannot tell.
     pub async fn who(&self) -> Result<Who, Refusal> {
         let who = self.guard.authenticate(&self.credentials, None).await?;
-        if self.is_from_dev_page { self.guard.require_permissions(who).await } else { Ok(who) }
+        if self.is_under_access_rules { self.guard.require_permissions(who).await } else { Ok(who) }
     }
 }

@@ -3,15 +3,26 @@
 
 use std::sync::Arc;
 
+use http::Extensions;
 use parking_lot::Mutex;
 use telegraft_directory::{RecordsVersion, State};
 use telegraft_proto::v1::{Project, VisitorRules};
 use telegraft_site::visitors::{calls_per_minute, open_methods};
 
-/// In the extensions of a request from the page of a project with `[visitors]`, on a host of `telegraft dev`. Such a
-/// request needs the same permissions as in production, although the host is open.
+/// In the extensions of a request under a project's domain, or from its page. A proxy may have brought such a request
+/// from anywhere, even to a host on loopback.
 #[derive(Clone, Copy)]
-pub struct DevPageRequest;
+pub struct ProjectRequest {
+    /// Whether the project says who may call what. Then its calls need permissions, even on an open host.
+    pub has_access_rules: bool,
+}
+
+impl ProjectRequest {
+    /// Whether the request with these `extensions` is under a project's access rules.
+    pub fn is_under_access_rules(extensions: &Extensions) -> bool {
+        extensions.get::<Self>().is_some_and(|request| request.has_access_rules)
+    }
+}
 
 /// What visitors may call on one machine.
 pub(crate) struct OpenMachine {

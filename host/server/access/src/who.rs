@@ -214,7 +214,10 @@ impl Who {
         {
             return false;
         }
-        if !self.needs_permission(settings) {
+        // This permission leads to the keys of managed certificates: directly, or through a new token. So neither an open
+        // host nor `access.anonymous` gives it. Such a cluster has had an admin's token from its start.
+        let needs_own_grant = permission == Permission::Access && directory.managed.is_some();
+        if !needs_own_grant && !self.needs_permission(settings) {
             return true;
         }
         let Self::Client { confirmation, .. } = self else {
@@ -226,7 +229,9 @@ impl Who {
         if is_revision_step || is_route_call {
             return true;
         }
-        let mut grants = self.grants(settings).map(|text| Grant::split(text));
+        let anonymous_grants: &[String] = if needs_own_grant { &[] } else { &settings.anonymous };
+        let own_grants = self.identity().into_iter().flat_map(|identity| &identity.grants);
+        let mut grants = own_grants.chain(anonymous_grants).map(|text| Grant::split(text));
         grants.any(|grant| scope.is_within(grant) && directory.gives_permission(grant, permission, *confirmation))
     }
 

@@ -15,7 +15,7 @@ use telegraft_proto::MACHINE_METADATA;
 use telegraft_server_access::{
     credentials::{Credentials, Purpose},
     guard::{AuthenticatedCaller, Guard},
-    visitors::DevPageRequest,
+    visitors::ProjectRequest,
     who::{Scope, Who},
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
@@ -130,6 +130,12 @@ pub fn is_method_of_module(path: &str) -> bool {
     requirement_of_path(path) == Requirement::OfModule
 }
 
+/// Whether a method operates or inspects the cluster. An application only calls modules, and reads their descriptions.
+fn is_administration(requirement: Requirement, path: &str) -> bool {
+    matches!(requirement, Requirement::OfMachine(_) | Requirement::OfCluster(_))
+        && path != "/telegraft.v1.Modules/Describe"
+}
+
 /// The methods that show the state of hosts and replicas, and neither data nor logs.
 const DIAGNOSIS_METHODS: [&str; 8] = [
     "Access/WhoAmI",
@@ -170,14 +176,22 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Authen
             requirement,
             Requirement::Call(_) | Requirement::OfModule | Requirement::Stream | Requirement::Watch
         );
-        let is_checked = guard.is_required() || request.extensions().get::<DevPageRequest>().is_some();
-        if !is_checked && credentials.is_empty() && is_application_call {
+        let is_under_access_rules = ProjectRequest::is_under_access_rules(request.extensions());
+        if !guard.is_required() && !is_under_access_rules && credentials.is_empty() && is_application_call {
             return Ok(None);
         }
+        let is_administration_through_project = request.extensions().get::<ProjectRequest>().is_some()
+            && is_administration(requirement, request.uri().path());
         let purpose = purpose_of_path(request.uri().path());
-        let who = guard.authenticate_for(purpose, &credentials, remote.map(Remote::address)).await?;
-        let extensions = request.extensions();
-        let who = guard.apply_dev_rules(who, extensions).await?;
+        let mut who = guard.authenticate_for(purpose, &credentials, remote.map(Remote::address)).await?;
+        if is_administration_through_project && who.identity().is_none() {
+            let message = "under a project's domain, this call needs a token (`authorization: Bearer TOKEN`) or a client \
+                           certificate, even on an open host";
+            return Err(Refusal::new(Cause::Unauthenticated, message));
+        }
+        if is_under_access_rules || is_administration_through_project {
+            who = guard.require_permissions(who).await?;
+        }
         if requirement == Requirement::Stream {
             let renewal = guard.stream_credentials(credentials, request.extensions());
             request.extensions_mut().insert(renewal);

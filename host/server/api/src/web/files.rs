@@ -103,7 +103,7 @@ impl FileTransfer<'_> {
         let remote = head.extensions.get::<Remote>();
         let credentials = Credentials::from_request(&head.headers, remote.and_then(Remote::certificate_name));
         let who = guard.authenticate(&credentials, remote.map(Remote::address)).await?;
-        let who = guard.apply_dev_rules(who, &head.extensions).await?;
+        let who = guard.apply_project_rules(who, &head.extensions).await?;
         guard.check(&who, Permission::Write, Scope::Machine(&offer.machine))?;
         let storage = project.current.as_ref().and_then(|served| served.files.clone()).unwrap_or_default();
         let unknown = || Status::not_found(NO_MACHINE);

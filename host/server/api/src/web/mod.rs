@@ -45,7 +45,7 @@ use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header, request::Parts};
 use http_body_util::BodyExt as _;
 use mime::Mime;
-use telegraft_server_access::visitors::DevPageRequest;
+use telegraft_server_access::visitors::ProjectRequest;
 use telegraft_server_base::{admission::bounds::Bound, status::fit_for_proxies};
 use telegraft_server_member::host::{confirmations::ConfirmedDirectory, live_settings::LiveSettings};
 use tokio::time::Instant;
@@ -132,7 +132,7 @@ impl Web {
     /// WebSocket begin here, so they cannot reach a project's routes, and thereby bypass a proxy's rules for those
     /// paths.
     fn answer_method(&self, mut request: Request<Body>) -> AnswerFuture {
-        self.mark_if_from_dev_page(&mut request);
+        self.mark_if_of_project(&mut request);
         if self.state.browsers.needs_confirmed_directory(&request) {
             let web = self.clone();
             return Box::pin(async move {
@@ -145,17 +145,21 @@ impl Web {
         self.answer_call(request, None)
     }
 
-    /// Marks a request that `telegraft dev` checks as a production cluster would. Commands and the console stay
-    /// unchecked there, because they stand for an operator with a token.
-    fn mark_if_from_dev_page(&self, request: &mut Request<Body>) {
-        let is_dev = self.state.routes.as_ref().is_some_and(|routes| routes.guard.has_test_users());
-        if is_dev && self.state.browsers.site_of_page(request).is_some_and(|site| site.has_visitor_rules()) {
-            request.extensions_mut().insert(DevPageRequest);
-        }
+    /// Marks a request under a project's domain, or from its page. Commands and the console use a host's own address,
+    /// so an open host does not check them.
+    fn mark_if_of_project(&self, request: &mut Request<Body>) {
+        let Some(site) = self.state.browsers.site_of_page(request) else { return };
+        // Under `telegraft dev`, a project that has only [sign_in] may be tried before it has grants.
+        let has_access_rules = site.has_visitor_rules() || (site.has_sign_in() && !self.is_dev());
+        request.extensions_mut().insert(ProjectRequest { has_access_rules });
+    }
+
+    fn is_dev(&self) -> bool {
+        self.state.routes.as_ref().is_some_and(|routes| routes.guard.has_test_users())
     }
 
     fn serve_site(&self, site: Arc<Site>, target: SiteTarget, mut request: Request<Body>) -> AnswerFuture {
-        self.mark_if_from_dev_page(&mut request);
+        self.mark_if_of_project(&mut request);
         let answer = self.clone().answer_for_site(site, target, request);
         answer.map(|answer| Ok(answer.unwrap_or_else(Failure::into_response))).boxed()
     }
@@ -302,7 +306,8 @@ impl Web {
     }
 
     /// Answers a gRPC request.
-    fn answer_grpc(&self, request: Request<Body>) -> AnswerFuture {
+    fn answer_grpc(&self, mut request: Request<Body>) -> AnswerFuture {
+        self.mark_if_of_project(&mut request);
         let deadline = timeout(request.headers()).and_then(|time| Instant::now().checked_add(time));
         let answer = with_deadline(deadline, self.front.call(request));
         let shortens = self.state.short_errors;

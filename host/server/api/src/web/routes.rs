@@ -399,7 +399,7 @@ impl RouteServer {
             None => self.guard.authenticate(&credentials, address).await?,
             identity => Who::Client { identity, address, confirmation: Some(matched.directory.confirmation) },
         };
-        let who = self.guard.apply_dev_rules(who, &head.extensions).await?;
+        let who = self.guard.apply_project_rules(who, &head.extensions).await?;
         self.guard.check(&who, Permission::Describe, Scope::Machine(machine)).map(|()| who)
     }
 

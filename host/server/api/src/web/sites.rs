@@ -135,6 +135,11 @@ impl Site {
         self.deployment.visitors.is_some()
     }
 
+    /// Whether the project has users who sign in.
+    pub fn has_sign_in(&self) -> bool {
+        self.deployment.sign_in.is_some()
+    }
+
     /// What a request asks for. `None` if it is a call of a method, or opens the WebSocket.
     pub fn target_of<B>(&self, request: &Request<B>) -> Option<SiteTarget> {
         let path = request.uri().path();

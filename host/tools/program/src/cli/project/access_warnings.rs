@@ -26,17 +26,9 @@ fn opens_methods(file: &ProjectFile) -> bool {
 }
 
 fn warning(file: &ProjectFile, visitor: &CallerIdentity) -> Option<&'static str> {
-    if visitor.open && file.sign_in.is_some() {
-        return Some(
-            "this host is open (access.required is not set), so `allow` and `grants` of [sign_in] keep no anonymous \
-             caller out: see docs/operating/access.md",
-        );
-    }
-    if visitor.open {
-        return opens_methods(file).then_some(
-            "this host is open (access.required is not set), so visitors may call all methods, and not only those of \
-             [visitors]: see docs/operating/access.md",
-        );
+    // An open host checks the calls under a project's domain only if the project has rules.
+    if visitor.open && file.sign_in.is_none() && file.visitors.is_none() {
+        return None;
     }
     // With both tables, `dev` has refused the same calls. Without sign-in, its page has called as a test user.
     let has_decided = opens_methods(file) || (file.visitors.is_some() && file.sign_in.is_some());
