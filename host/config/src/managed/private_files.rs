@@ -2,9 +2,9 @@
 //! [resolved](anchor::resolve), so they stay within a data folder that the host has opened.
 
 use std::{
-    fs::{self, DirBuilder, File},
+    fs::{self, DirBuilder, File, Permissions},
     io::{self, ErrorKind, Write as _},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -51,6 +51,8 @@ fn write_and_rename(path: &Path, content: &str, mode: u32) -> io::Result<()> {
     // What a crash has left may have another mode. If it cannot be removed, the next line fails.
     let _ = fs::remove_file(&temporary_path);
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary_path)?;
+    // A host's umask has taken away what others may do with a public file.
+    file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content.as_bytes())?;
     file.sync_all()?;
     fs::rename(&temporary_path, path)?;

@@ -1,13 +1,14 @@
-//! The lock that keeps other hosts out of a data folder. The log has a lock too, but a host writes its identity before
-//! it has a log.
+//! The lock that keeps other hosts out of a data folder, and the mode that keeps other users out. The log has a lock too,
+//! but a host writes its identity before it has a log.
 //!
 //! The lock belongs to an open folder, not to a path. So the host reaches its files through the
 //! [anchor](telegraft_ports::anchor) of that folder, and can neither read nor write a folder that gets the same path
 //! later.
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{self, File, Permissions, TryLockError},
     io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -17,6 +18,11 @@ use telegraft_ports::anchor::AnchoredFolder;
 
 use super::identity::Identity;
 
+/// The bits of a mode that give access to other users than the owner.
+const GROUP_AND_OTHERS: u32 = 0o077;
+/// The bit of a folder that all users share, such as `/tmp`.
+const STICKY: u32 = 0o1000;
+
 /// Locks a data folder from the time that it exists until the process ends.
 pub struct FolderLock {
     data_dir: PathBuf,
@@ -25,7 +31,7 @@ pub struct FolderLock {
 }
 
 impl FolderLock {
-    /// Locks the folder if it exists.
+    /// Locks the folder and makes it private, if it exists.
     ///
     /// # Errors
     ///
@@ -46,6 +52,10 @@ impl FolderLock {
         }
         let locked =
             AnchoredFolder::keep(folder, data_dir).with_context(|| format!("cannot open {}", data_dir.display()))?;
+        // Some file systems have no modes, and a read-only one fails later with a better message.
+        if let Err(error) = make_private(locked.path()) {
+            tracing::warn!(%error, "the data folder cannot be made private");
+        }
         Ok(Self { data_dir: data_dir.to_owned(), locked: Some(locked) })
     }
 
@@ -80,6 +90,35 @@ impl FolderLock {
         }
         Ok(())
     }
+}
+
+/// Keeps other users out of a data folder. If it belongs to another user, as a container's volume may, keeps them out of
+/// what the host has there. A folder that all users share is left alone: only the umask protects the files in it.
+fn make_private(folder: &Path) -> io::Result<()> {
+    let is_not_owner =
+        |result: &io::Result<()>| result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
+    if fs::metadata(folder)?.permissions().mode() & STICKY != 0 {
+        return Ok(());
+    }
+    let result = restrict_to_owner(folder);
+    if !is_not_owner(&result) {
+        return result;
+    }
+    for entry in fs::read_dir(folder)? {
+        let result = restrict_to_owner(&entry?.path());
+        if !is_not_owner(&result) {
+            result?;
+        }
+    }
+    Ok(())
+}
+
+fn restrict_to_owner(path: &Path) -> io::Result<()> {
+    let mode = fs::metadata(path)?.permissions().mode();
+    if mode & GROUP_AND_OTHERS == 0 {
+        return Ok(());
+    }
+    fs::set_permissions(path, Permissions::from_mode(mode & !GROUP_AND_OTHERS))
 }
 
 fn in_use_message(data_dir: &Path) -> String {
