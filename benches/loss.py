@@ -80,7 +80,9 @@ def measure(program: Path, folder: str, seconds: int, rate: int) -> dict[str, ob
                 f"--http-listen 127.0.0.{host}:7402 --peer-listen 10.9.0.{host}:7401 --peer-address 10.9.1.{host}:7401"
             )
             Path(folder, str(host)).mkdir()
-            hosts.launch(host, [program, *flags.split()], Path(os.devnull))
+            # As a variable, because earlier releases refuse the flag.
+            variables = os.environ | {"TELEGRAFT_INSECURE": "true"}
+            hosts.launch(host, [program, *flags.split()], Path(os.devnull), variables)
         run("cluster", "init", attempts=30)
         run("module", "example", "kv")
         run("module", "activate", "kv.wasm", attempts=10)

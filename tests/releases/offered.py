@@ -83,7 +83,9 @@ def of_metrics(program: Program, port: int, offered: set[str], wanted: set[str] 
 
 
 def offered_by(program: Program, port: int, wanted: set[str] | None) -> set[str]:
-    offered = set(of_help(program)) | set(of_settings(tomllib.loads(program.run("config"))))
+    # A default is a comment without a space after the `#`.
+    settings = tomllib.loads(re.sub(r"^#(?=\w)", "", program.run("config"), flags=re.MULTILINE))
+    offered = set(of_help(program)) | set(of_settings(settings))
     metrics = None if wanted is None else {line for line in wanted if line.startswith("metric ")}
     return offered | of_metrics(program, port, offered, metrics)
 

@@ -71,6 +71,10 @@ impl HostSettings {
             self.peer_listen.unwrap_or(own.peer),
             own.http
         );
+        if !own.client.ip().is_loopback() {
+            // The host is in a network namespace that only its test reaches.
+            toml.push_str("insecure = true\n");
+        }
         if self.peer_listen.is_some() {
             let _ = writeln!(toml, "peer_address = \"{}\"", own.peer);
         }

@@ -95,6 +95,7 @@ async fn a_member_that_has_begun_a_second_move_enrolls_with_a_token() -> Result<
     fleet.cluster.host_mut(3)?.terminate(PATIENCE)?;
     fleet.cluster.host_mut(1)?.terminate(PATIENCE)?;
     start_in_first_round(&mut fleet, 1, "--create", text(&admin))?;
+    fleet.profile = "admin";
     let invitation = fleet.invite(1).await?;
 
     // This host's copy of the directory has no CAs yet.

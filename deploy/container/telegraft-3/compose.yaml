@@ -41,6 +41,8 @@ x-settings: &settings
   TELEGRAFT_HTTP_LISTEN: 0.0.0.0:7402
   TELEGRAFT_JOIN: host1:7401,host2:7401,host3:7401
   TELEGRAFT_RECOVERY_FILE: /var/lib/telegraft-admin/recovery.toml
+  # Hosts that have run without TLS start only if you set this variable to true.
+  TELEGRAFT_INSECURE: ${TELEGRAFT_INSECURE:-}
   # For commands in the container.
   TELEGRAFT_PROFILE: /var/lib/telegraft-admin/profile.toml
 

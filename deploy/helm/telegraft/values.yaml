@@ -19,9 +19,10 @@ init:
 # installation has (docs/operating/containers.md).
 tls:
   # The secret whose key recovery.toml has the recovery file. Empty: `helm install` generates NAME-generated-recovery.
-  # `helm template` and Argo CD cannot, so with them the hosts have no TLS unless you name a secret.
+  # `helm template` and Argo CD cannot, so they need a secret that you name.
   recoverySecret: ""
-  # Turn it off for a new installation without TLS, in which whoever reaches a port has full access.
+  # Turn it off for a new installation without TLS, in which whoever reaches a port has full access. That also needs
+  # `insecure: true` under `settings`.
   generateRecoverySecret: true
   # Instead of managed certificates: the secret with client-ca.pem and peer-ca.pem, and for each pod POD.server.pem,
   # POD.server.key, POD.peer.pem and POD.peer.key. It turns on TLS on all ports.

@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail};
 use futures::FutureExt as _;
 use telegraft_config::{
     managed::HostCertificates,
-    settings::{LoadedSettings, LogKind, Settings},
+    settings::{EffectiveSettings, Exposed, LoadedSettings, LogKind, Settings},
 };
 use telegraft_ports::{chain, memory::HOST};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
@@ -115,7 +115,7 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// # Errors
 ///
 /// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it. After [`Restart`], the caller
-/// must run the program again.
+/// must run the program again. After [`Exposed`], that would not help.
 pub fn serve(own: LoadedSettings) -> anyhow::Result<()> {
     let settings = &own.settings;
     if cfg!(target_os = "macos") {
@@ -177,6 +177,7 @@ async fn bind_ports(settings: &Settings) -> anyhow::Result<(Listeners, [TcpListe
 async fn run(own: LoadedSettings) -> anyhow::Result<()> {
     let mut settings = own.settings.clone();
     let live = LiveSettings::new(own);
+    check_exposures(&live, live.applied().effective.is_held_closed && is_alone(&settings))?;
     raise_open_files();
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let mut stop = StopSignal::listen(faults.clone()).context("cannot listen for signals")?;
@@ -196,7 +197,6 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
     let stored_identity = Identity::read(&settings.data_dir)?;
     let is_new = stored_identity.as_ref().is_none_or(|identity| identity.member.is_none());
     if is_new {
-        log_exposures(&live);
         start::refuse_unidentified_data(&settings.data_dir)?;
     }
     if let Some(member) = stored_identity.as_ref().and_then(|identity| identity.member.as_ref()) {
@@ -291,9 +291,11 @@ async fn run(own: LoadedSettings) -> anyhow::Result<()> {
         }
     }
     waiting.stop().await;
-    if !is_new {
-        // Only now does a member know the settings that its cluster stores.
-        log_exposures(&live);
+    // Only now does a member know the settings that its cluster stores. One that has just joined stays closed instead of
+    // ending, because the cluster may count on its vote.
+    if !is_new && let Err(exposed) = check_exposures(&live, true) {
+        peer_server.abort();
+        return host.stop(true).await.and(Err(exposed.into()));
     }
     host.serve(client, http, fault_inbox, stop, peer_server).await
 }
@@ -336,8 +338,20 @@ fn log_start(host: &HostState) {
     );
 }
 
-fn log_exposures(live: &LiveSettings) {
-    live.current().exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
+/// Whether a host has no cluster and knows of none, so that no stored value will close it.
+fn is_alone(settings: &Settings) -> bool {
+    let knows_other_hosts = !settings.join.is_empty() || settings.hosts.len() > 1;
+    let is_new = |identity: Identity| identity.member.is_none() && identity.join.is_empty();
+    !knows_other_hosts && Identity::read(&settings.data_dir).is_ok_and(|identity| identity.is_none_or(is_new))
+}
+
+/// Refuses settings that would let strangers in. Until the host `knows_stored_settings`, which may close it, it passes
+/// if only access control is missing.
+fn check_exposures(live: &LiveSettings, knows_stored_settings: bool) -> Result<(), Exposed> {
+    let applied = live.applied();
+    let EffectiveSettings { settings, is_held_closed, .. } = &applied.effective;
+    let result = settings.check_exposures(*is_held_closed);
+    if knows_stored_settings || settings.check_exposures(false).is_err() { result } else { Ok(()) }
 }
 
 fn raise_open_files() {

@@ -12,4 +12,5 @@ mod recovery;
 mod renewal;
 mod repair;
 mod rotation;
+mod strangers;
 mod tokens;

@@ -9,7 +9,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use super::fleet::Fleet;
+use super::fleet::{Fleet, Invitation};
 use crate::tls::site::{Site, failed, text};
 
 /// The profile of the operator while the cluster moves. It has no token, like the cluster's clients so far.
@@ -20,7 +20,8 @@ const PROFILE: &str = "moving.toml";
 /// `status` itself fails in the first round, because only some hosts have the key of secrets yet.
 async fn restart(fleet: &mut Fleet, number: u64, flags: &[&str]) -> Result<()> {
     fleet.cluster.host_mut(number)?.terminate(PATIENCE)?;
-    fleet.start(number, flags)?;
+    // Without this flag, the move would close the cluster.
+    fleet.start(number, &[flags, &["--insecure", "true"]].concat())?;
     fleet.until_connected(number, 3).await?;
     let question = format!("status --may-stop {}", number % 3 + 1);
     until("permission to stop the next host", PATIENCE, async || fleet.ask(number, &question).await.map(drop)).await
@@ -30,7 +31,11 @@ async fn restart(fleet: &mut Fleet, number: u64, flags: &[&str]) -> Result<()> {
 async fn enroll_all(fleet: &mut Fleet, flags: &[&str]) -> Result<()> {
     let admin = fleet.file("admin");
     restart(fleet, 1, &[&["--create", text(&admin)], flags].concat()).await?;
-    let invitation = fleet.invite(1).await?;
+    // Only an admin gets an invitation. The host still presents its former certificate, if it has had one.
+    let former_ca = if fleet.file("trusted.pem").exists() { " --ca trusted.pem" } else { "" };
+    let invite = format!("cluster invite --json{former_ca}");
+    let invited = until("an invitation", PATIENCE, async || fleet.run_as("admin", 1, &invite).await?.json()).await?;
+    let invitation = Invitation::from_json(&invited)?;
     for number in [2, 3] {
         restart(fleet, number, &[&["--join", invitation.token.as_str()], flags].concat()).await?;
     }

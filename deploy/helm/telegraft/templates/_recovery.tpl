@@ -47,9 +47,7 @@ secret that it has, and one without a secret never gets one unasked.
       {{- /* The hosts have run before, with the secret only if it exists. */}}
       {{- if lookup "v1" "Secret" $.Release.Namespace (include "telegraft.generatedSecret" $) }}true{{ end }}
     {{- else }}
-      {{- $keysAndVariables := toJson (list $.Values.settings $.Values.env) }}
-      {{- $namesOwnFiles := regexMatch "(?i)tls[._](folder|(client|peer)[._]cert)" $keysAndVariables }}
-      {{- if not $namesOwnFiles }}true{{ end }}
+      {{- if not (include "telegraft.namesOwnFiles" $) }}true{{ end }}
     {{- end }}
   {{- end }}
 {{- end }}

@@ -41,6 +41,9 @@ missing, because `helm upgrade --reuse-values` does not add the defaults of a ne
 {{- end }}
 {{- if .Values.access.adminTokenSecret }}
 - { name: TELEGRAFT_TOKEN_FILE, value: /run/telegraft/admin/token }
+{{- if not (or (include "telegraft.hasOwnCertificates" .) (include "telegraft.namesOwnFiles" .)) }}
+- { name: TELEGRAFT_ALLOW_PLAINTEXT_TOKEN, value: "true" }
+{{- end }}
 {{- end }}
 {{- end -}}
 

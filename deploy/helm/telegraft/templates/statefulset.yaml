@@ -1,4 +1,5 @@
 {{- $name := include "telegraft.name" . }}
+{{- include "telegraft.checkExposure" . }}
 {{- /* With managed certificates, the HTTP port also accepts plaintext. */}}
 {{- $scheme := ternary "HTTP" "HTTPS" (empty (include "telegraft.hasOwnCertificates" .)) }}
 {{- $listen := ternary "0.0.0.0" "[::]" (eq (toString .Values.listenAddress) "0.0.0.0") }}

@@ -130,24 +130,6 @@ impl AccessSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::Settings;
-
-    #[test]
-    fn a_host_beyond_loopback_is_exposed_until_it_has_access_control_and_tls() {
-        let mut settings = Settings::default();
-        assert!(settings.exposures().is_empty());
-        (settings.client_listen, settings.peer_listen) = (([0; 4], 7400).into(), ([0; 4], 7401).into());
-        assert!(
-            matches!(&settings.exposures()[..], [open, peers] if open.contains("access.required") && peers.contains(":7401"))
-        );
-        settings.access.required = true;
-        assert!(matches!(&settings.exposures()[..], [tokens, _] if tokens.contains("without TLS")));
-        settings.tls.folder = "certs".into();
-        settings.access.anonymous = vec!["read@catalog".into()];
-        assert!(settings.exposures().is_empty());
-        settings.access.anonymous.push("admin".into());
-        assert!(matches!(&settings.exposures()[..], [anyone] if anyone.contains("the grant admin")));
-    }
 
     #[test]
     fn keys_for_jwts_need_an_issuer_and_an_audience() {

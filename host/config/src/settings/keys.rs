@@ -70,6 +70,7 @@ keys! {
     "http_listen", http_listen, socket, "ADDR", "Address on which metrics and health are served over HTTP";
     "client_address", client_address, text, "ADDR", "Address under which clients reach this host, if it is not client_listen";
     "peer_address", peer_address, text, "ADDR", "Address under which other hosts reach this host, if it is not peer_listen";
+    "insecure", insecure, boolean, "BOOL", "Start even if strangers on the network could read and change all data, for lack of TLS or access control";
     "hosts", hosts, hosts, "ID=CLIENT/PEER,…", "The first hosts of the cluster, read when it is created";
     "tls.folder", tls.folder, path, "DIR", "This host's folder from `telegraft certs create`: TLS on all ports, with its files for those that are not set";
     "tls.require_client_cert", tls.require_client_cert, boolean, "BOOL", "Refuse clients without a certificate of a CA in tls.client.ca";

@@ -4,11 +4,12 @@
 //!
 //! The sources, in order of precedence: a flag of `telegraft serve`, a `TELEGRAFT_…` variable, the
 //! TOML file, the value that the cluster has `stored`, the default. `fixed` has the settings without the storable keys,
-//! and `setup` what follows from managed certificates.
+//! `setup` what follows from managed certificates, and `exposure` when a host may let strangers in.
 
 mod access;
 mod check;
 mod events;
+mod exposure;
 mod fixed;
 mod issuers;
 mod keys;
@@ -31,6 +32,7 @@ use telegraft_ports::Limits;
 
 pub use access::{AccessSettings, DEV_LOCK_FILE, TEST_USER_PREFIX, TEST_USERS_FILE};
 pub use events::EventSettings;
+pub use exposure::Exposed;
 pub use fixed::{FixedRequestSettings, FixedSettings, FixedTlsSettings, UseLiveSettings};
 pub use issuers::{ISSUERS_MAX, IssuerSettings, UrlProtection};
 pub use keys::{KEYS, Key};
@@ -87,6 +89,8 @@ pub struct Settings {
     pub client_address: String,
     /// `name:port` under which the other hosts reach this host; empty: `peer_listen`.
     pub peer_address: String,
+    /// Whether this host may run without TLS or access control where strangers could reach it. Only an operator sets it.
+    pub insecure: bool,
     /// TLS on the three ports.
     pub tls: TlsSettings,
     /// Who may call this host.
@@ -124,42 +128,6 @@ pub struct Settings {
     /// The first hosts of the cluster, including this one; the same list on all of them. Read only when the cluster is
     /// created: afterwards the cluster itself keeps the list of its hosts.
     pub hosts: Vec<HostAddress>,
-}
-
-impl Settings {
-    /// Lists the ways in which these settings let strangers on the network control the cluster.
-    pub fn exposures(&self) -> Vec<String> {
-        let [client, peer, _] = self.tls.ports();
-        let clients = self.client_listen;
-        let peers = self.peer_listen;
-        let in_plaintext = |port: &PortTlsSettings, address: SocketAddr| {
-            !address.ip().is_loopback() && (!port.is_on() || port.plaintext != Plaintext::Refuse)
-        };
-        // Whether anyone on the network can connect to the client port without a certificate.
-        let admits_strangers = !self.tls.require_client_cert && !clients.ip().is_loopback();
-        let mut exposures = Vec::new();
-        if admits_strangers && self.access.required {
-            let is_read = |grant: &&String| grant.split('@').next() == Some("read");
-            if let Some(grant) = self.access.anonymous.iter().find(|grant| !is_read(grant)) {
-                exposures.push(format!("whoever reaches {clients} has the grant {grant} (access.anonymous)"));
-            }
-        } else if admits_strangers {
-            exposures.push(format!(
-                "whoever reaches {clients} can read, change and delete all data: set access.required (docs/operating/access.md)"
-            ));
-        }
-        if self.access.required && in_plaintext(&client, clients) {
-            exposures.push(format!(
-                "tokens can be sent to {clients} without TLS, and be read on the network (docs/operating/tls.md)"
-            ));
-        }
-        if in_plaintext(&peer, peers) {
-            exposures.push(format!(
-                "whoever reaches {peers} can act as a host, and read and change all data: require TLS there (docs/operating/tls.md)"
-            ));
-        }
-        exposures
-    }
 }
 
 /// One host of the cluster, with the addresses that others use.
@@ -482,6 +450,7 @@ impl Default for Settings {
             http_listen: loopback(7402),
             client_address: String::new(),
             peer_address: String::new(),
+            insecure: false,
             tls: TlsSettings::default(),
             access: AccessSettings::default(),
             raft: RaftSettings {

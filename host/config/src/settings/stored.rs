@@ -87,6 +87,9 @@ pub struct EffectiveSettings {
     pub overridden: BTreeSet<&'static str>,
     /// The stored keys that the host cannot use, each with the reason.
     pub unusable: BTreeMap<String, String>,
+    /// Whether access control is on only because the host may not be open, although its own and the stored values leave
+    /// it off.
+    pub is_held_closed: bool,
 }
 
 impl LoadedSettings {
@@ -119,7 +122,9 @@ impl LoadedSettings {
         }
         // A host that cannot tell whether access control is wanted must not be open.
         settings.access.required |= unusable.contains_key(ACCESS_REQUIRED_KEY);
-        // Nor may it remove the backups that the unusable values would keep.
+        let is_held_closed = !settings.access.required && !settings.may_be_open();
+        settings.access.required |= is_held_closed;
+        // A host must not remove the backups that the unusable values would keep.
         let writes_backups = !settings.backups.folder.as_os_str().is_empty();
         let lacks_backup_values = unusable.keys().any(|path| path.starts_with("backups."));
         if writes_backups && lacks_backup_values && !self.origins.contains_key(BACKUPS_KEPT_KEY) {
@@ -132,7 +137,7 @@ impl LoadedSettings {
                 && (set_value(&mut with_stored_value, key, value).is_err() || with_stored_value != settings)
         };
         let overridden = storable_keys().filter(is_overridden).map(|key| key.path).collect();
-        EffectiveSettings { settings: Arc::new(settings), overridden, unusable }
+        EffectiveSettings { settings: Arc::new(settings), overridden, unusable, is_held_closed }
     }
 
     /// These settings as they would be if the host left all storable keys to the cluster.

@@ -82,7 +82,7 @@ impl<'a> ConfigurationChange<'a> {
         Ok(self.directory.current_state(self.requester.deadline()).await?.configuration.clone())
     }
 
-    /// Refuses a change that breaks a rule, or that locks its caller out.
+    /// Refuses a change that breaks a rule, that would open a host that may not be open, or that locks its caller out.
     async fn check(&self, stored: &StoredConfiguration) -> Result<(), Refusal> {
         let host = self.requester.host;
         let own = host.live.own();
@@ -92,7 +92,13 @@ impl<'a> ConfigurationChange<'a> {
         if !self.set.keys().chain(&self.unset).any(|key| key.starts_with("access.")) {
             return Ok(());
         }
-        let mut after = own.with_values(&values).settings.access.clone();
+        let effective = own.with_values(&values);
+        if effective.is_held_closed && !host.live.applied().effective.is_held_closed {
+            let message = "nothing was changed, because anyone could then read, change and delete all data. If you mean \
+                           that, first restart each host with `insecure = true` (docs/operating/open-cluster.md)";
+            return Err(Refusal::new(Cause::PreconditionFailed, message));
+        }
+        let mut after = effective.settings.access.clone();
         // This host may stay open by its own file, while the others follow the cluster.
         after.required |= values.get(ACCESS_REQUIRED_KEY).is_some_and(|value| value == "true");
         let directory = host.confirmations.recent().await?;

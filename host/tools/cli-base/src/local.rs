@@ -555,7 +555,9 @@ fn remove_unknown_settings(config: &Path, program: &Path) -> std::io::Result<()>
         .env_clear()
         .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .output()?;
-    let known = if printed.status.success() { String::from_utf8_lossy(&printed.stdout).parse().ok() } else { None };
+    // A default is a comment without a space after the `#`.
+    let with_defaults = String::from_utf8_lossy(&printed.stdout).replace("\n#", "\n").replace("\n ", "\n# ");
+    let known = if printed.status.success() { with_defaults.parse().ok() } else { None };
     let known = known
         .ok_or_else(|| std::io::Error::other(format!("`{} config` prints no configuration", program.display())))?;
     let mut settings = fs::read_to_string(config)?.parse().map_err(std::io::Error::other)?;

@@ -14,7 +14,7 @@ use telegraft_conditions::{
     },
 };
 use telegraft_config::settings::{EffectiveSettings, LoadedSettings, Settings};
-use telegraft_directory::{BACKUP_FOLDER_KEY, StoredConfiguration};
+use telegraft_directory::{ACCESS_REQUIRED_KEY, BACKUP_FOLDER_KEY, StoredConfiguration};
 use tokio::sync::watch;
 
 /// One version of the stored configuration, and what follows from it on this host.
@@ -101,6 +101,11 @@ impl LiveSettings {
         for (key, why) in &applied.effective.unusable {
             let message = format!("this host cannot use the cluster's value of {key}, and runs without it: {why}");
             conditions.push(Condition::new(&CONFIGURATION_UNUSABLE, subject(key), message));
+        }
+        if applied.effective.is_held_closed {
+            let message = "access.required is off, but this host stays closed, and will refuse its next start. Turn \
+                           access.required on, or restart the host with `insecure = true`";
+            conditions.push(Condition::new(&CONFIGURATION_UNUSABLE, subject(ACCESS_REQUIRED_KEY), message.to_owned()));
         }
         if applied.stored.is_backup_folder_held() && !own.origins.contains_key(BACKUP_FOLDER_KEY) {
             let message = "this cluster is a copy, so it writes no backups to the original's backups.folder. If the \

@@ -4,9 +4,12 @@
 use std::{io::IsTerminal, os::unix::process::CommandExt as _, path::PathBuf, sync::LazyLock};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use nix::sys::stat::{Mode, umask};
 use serde_json::json;
 use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
-use telegraft_config::settings::{KEYS, Key, LoadedSettings, LogFormat, Settings, Sources, TelemetrySettings, load};
+use telegraft_config::settings::{
+    Exposed, KEYS, Key, LoadedSettings, LogFormat, Settings, Sources, TelemetrySettings, load,
+};
 use telegraft_ports::chain;
 use telegraft_server::{RecentLines, Restart, SetupMistake, stderr_for_log, with_present_targets};
 use tracing_appender::non_blocking::WorkerGuard;
@@ -119,6 +122,8 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
         telegraft_machine::rename_engine(suffix);
     }
     telegraft_machine::check_sqlite().map_err(|fault| Failure::refused(fault.to_string()))?;
+    // A host cannot make every data folder private, such as a volume that belongs to root.
+    umask(Mode::S_IRWXG | Mode::S_IRWXO);
     let loaded = args.settings.load()?;
     let queue = start_log(&loaded.settings.telemetry)?;
     // The path is needed for a restart. It is determined now, because it is no longer known once an upgrade has
@@ -132,7 +137,7 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
             Err(Failure::refused(format!("the host stopped, and must be started again: {error}")))
         }
         // A supervisor does not start the host again after this exit code.
-        Err(error) if error.is::<SetupMistake>() => Err(Failure::usage(chain(&*error))),
+        Err(error) if error.is::<SetupMistake>() || error.is::<Exposed>() => Err(Failure::usage(chain(&*error))),
         ended => ended.map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error)))),
     }
 }
@@ -162,7 +167,7 @@ fn start_log(telemetry: &TelemetrySettings) -> Result<Option<WorkerGuard>, Failu
     started.map(|()| queue).map_err(|error| Failure::refused(format!("cannot start the log: {error}")))
 }
 
-/// Prints the effective settings, in the format of a settings file.
+/// Prints the effective settings, in the format of a settings file that has the same effect as their sources.
 pub fn config(args: &SettingArgs, output: Output) -> Result<(), Failure> {
     let loaded = args.load()?;
     if output.json {
@@ -179,12 +184,15 @@ pub fn config(args: &SettingArgs, output: Output) -> Result<(), Failure> {
         }
         output.line("");
     }
-    output.line(with_key_comments(&text).trim_end());
+    output.line(with_comments(&text, &loaded).trim_end());
     Ok(())
 }
 
 /// Adds each key's description to a settings file, as a comment above the key.
-fn with_key_comments(text: &str) -> String {
+///
+/// A key that no source has becomes a comment too. As a value, it would count as the operator's decision, and override
+/// both what the cluster stores and the defaults that follow from other keys.
+fn with_comments(text: &str, loaded: &LoadedSettings) -> String {
     let mut table = String::new();
     let mut described = String::new();
     for line in text.lines() {
@@ -194,6 +202,9 @@ fn with_key_comments(text: &str) -> String {
         let path = line.split_once(" = ").map(|(name, _)| format!("{table}{name}"));
         if let Some(key) = KEYS.iter().find(|key| Some(key.path) == path.as_deref()) {
             described.push_str(&format!("# {}\n", key.help));
+            if !loaded.origins.contains_key(key.path) {
+                described.push('#');
+            }
         }
         described.push_str(line);
         described.push('\n');

@@ -103,8 +103,11 @@ impl StartingMember<'_> {
     }
 
     /// Takes back the default of managed hosts. The cluster stores the value that this host has had, and so locks out none
-    /// of its clients.
+    /// of its clients. If the host may not be open, the default stays, and the move closes the cluster.
     fn keep_access_control(&self) -> anyhow::Result<()> {
+        if !self.inputs.settings.may_be_open() {
+            return Ok(());
+        }
         Ok(self.inputs.own.live.change_own(|own| own.set_default(ACCESS_REQUIRED_KEY, "false"))?)
     }
 
@@ -174,8 +177,8 @@ impl StartingMember<'_> {
             let moving = Move { cluster: self.member.cluster.clone(), certificate_name: self.recorded_name(state) };
             create_files(&self.inputs.own, folder, self.inputs.read_keys_to_keep(is_repeated)?, Some(moving))?;
             tracing::info!(
-                "next, run `telegraft cluster invite` with the flags that you have used so far, and restart each other host \
-                 with `--join` and that token (docs/operating/tls.md)"
+                "next, run `telegraft cluster invite` with the new profile, and restart each other host with \
+                 `--join` and that token (docs/operating/tls.md)"
             );
             return self.keep_access_control();
         };
