@@ -21,7 +21,9 @@ function clientOf(machine: string) {
     /:\d+$/.test(address) ? address : `${address}:${HAS_TLS ? 443 : 80}`,
   );
   // On a network, only a host with `insecure` serves the console without TLS.
-  const client = new Client(hosts, { tls: HAS_TLS, token: token || undefined, allowPlaintextToken: true }).machine(machine);
+  const client = new Client(hosts, { tls: HAS_TLS, token: token || undefined, allowPlaintextToken: true }).machine(
+    machine,
+  );
   current = { token, machine, client };
   return client;
 }
