@@ -10,6 +10,7 @@
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
 //! | `core_modules` | the component of a file that has a core Wasm module |
+//! | `stack_layout` | the refusal of a module whose stack can overflow into its data |
 //! | [`module_streams`] | the call of a module's stream |
 //! | [`local`], [`cert_folder`] | a cluster of child processes, and certificates |
 
@@ -36,6 +37,7 @@ pub mod profile;
 pub mod safe_text;
 pub mod secure;
 pub mod signals;
+mod stack_layout;
 pub mod streams;
 pub mod switch;
 pub mod token;

@@ -10,7 +10,10 @@ use telegraft_ports::chain;
 use telegraft_proto::v1::{ListModules, ModuleInfo, UploadModule, UploadedModule};
 use tokio_stream::StreamExt;
 
-use crate::{connect::Connection, core_modules::make_component, failure::Failure, files, operation::Operation};
+use crate::{
+    connect::Connection, core_modules::make_component, failure::Failure, files, operation::Operation,
+    stack_layout::has_stack_above_data,
+};
 
 /// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
 pub const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
@@ -23,17 +26,24 @@ pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 ///
 /// # Errors
 ///
-/// Fails if the file cannot be read, or has a core module that does not fit the contract.
+/// Fails if the file cannot be read, has a core module that does not fit the contract, or has a module whose stack can
+/// overflow into its data.
 pub fn read(file: &Path) -> Result<Bytes, Failure> {
-    let bytes = files::read_bytes(file)?;
-    if !wasmparser::Parser::is_core_wasm(&bytes) {
-        return Ok(bytes.into());
+    let mut bytes = files::read_bytes(file)?;
+    if wasmparser::Parser::is_core_wasm(&bytes) {
+        bytes = make_component(bytes).map_err(|error| {
+            let reason = chain(&*error);
+            Failure::usage(format!("{}: this core Wasm module cannot become a component: {reason}", file.display()))
+        })?;
     }
-    let component = make_component(bytes).map_err(|error| {
-        let reason = chain(&*error);
-        Failure::usage(format!("{}: this core Wasm module cannot become a component: {reason}", file.display()))
-    })?;
-    Ok(component.into())
+    if has_stack_above_data(&bytes) {
+        return Err(Failure::usage(format!(
+            "{}: this module has its stack above its static data, so a stack overflow would overwrite that data, and \
+             the write could commit wrong values; link it with -Wl,--stack-first",
+            file.display()
+        )));
+    }
+    Ok(bytes.into())
 }
 
 /// The SHA-256 of a component in hexadecimal, which identifies the module.
