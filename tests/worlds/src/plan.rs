@@ -191,6 +191,8 @@ pub enum Operation {
     Differ,
     /// Sends a write that fails on one host or on all, and skips it if it must
     FailEntry,
+    /// Damages an index on one replica or on all, and reads through it until it is repaired
+    DamageIndex,
     /// Closes a public route beside a flooded one, and rotates secrets with and without an overlap; may copy the
     /// cluster
     CloseRoute,
@@ -377,7 +379,7 @@ impl Operation {
             O::Drain | O::Resize | O::Move | O::Replace | O::Clone | O::Upgrade => Some(Load::Names),
             O::MountLate => Some(Load::Names),
             O::RotateCa | O::MissRotation | O::OutliveCertificates | O::InviteHost | O::ExpelHost => Some(Load::Names),
-            O::ChangeSettings => None,
+            O::ChangeSettings | O::DamageIndex => None,
             O::RenameTellers => Some(Load::Tellers),
             O::RestoreShops | O::RestoreShop | O::DropShop | O::RestoreRecords => Some(Load::Shops),
             O::CopyMachine | O::CopyCluster | O::CopyDisk | O::LoseCluster | O::RecoverCluster => Some(Load::Shops),
@@ -466,7 +468,7 @@ impl Operation {
             || self.needs_bucket()
             || self.has_ledger()
             || self.needs_managed()
-            || matches!(self, Self::ChangeSettings | Self::FailEntry)
+            || matches!(self, Self::ChangeSettings | Self::FailEntry | Self::DamageIndex)
     }
 
     /// Whether it waits for the cluster to move replicas by itself.
@@ -481,7 +483,7 @@ impl Operation {
             || self.rolls_back()
             || matches!(self, Self::Force | Self::RecoverMachine | Self::Endure | Self::Replicas | Self::Differ)
             || matches!(self, Self::SlowElection | Self::DeployBesideBroken | Self::DeferMachine | Self::RollingRestart)
-            || matches!(self, Self::SlowLinks | Self::FailEntry)
+            || matches!(self, Self::SlowLinks | Self::FailEntry | Self::DamageIndex)
             || self.limits_space()
     }
 
@@ -510,7 +512,7 @@ impl Plan {
                 || ((self.no_rollouts || self.no_healing) && one.needs_revisions())
                 || (self.no_healing
                     && (matches!(one, Endure | Deploy | CloseRoute | Replicas | Operation::Crowd | Operation::Differ)
-                        || one == Operation::SlowElection
+                        || matches!(one, Operation::SlowElection | Operation::DamageIndex)
                         || one.limits_space()
                         || one.awaits_healing()
                         || one.rolls_back()))

@@ -54,8 +54,10 @@ const FILLING_FREE_BYTES: u64 = 700 << 20;
 /// Number of entries for which machines remember a session.
 pub const SESSION_ENTRIES: u64 = 48;
 /// What no host may log, and what it may log only after the world has damaged a file.
-const NEVER_LOGGED: [&str; 4] = ["panicked at", "nothing is simulated", "has changed unseen", "from their tables"];
+const NEVER_LOGGED: [&str; 3] = ["panicked at", "nothing is simulated", "has changed unseen"];
 const DAMAGE_LOGGED: [&str; 3] = [" is damaged", " were damaged", " arrived damaged"];
+/// What a host may log only after the world has damaged an index.
+const INDEX_DAMAGE_LOGGED: &str = "from their tables";
 
 #[derive(Default)]
 struct Host {
@@ -91,6 +93,7 @@ pub struct Hosts {
     /// Whether the program's `status` lists conditions.
     has_conditions: bool,
     has_damage: Cell<bool>,
+    has_damaged_index: Cell<bool>,
     /// Number of zones; 0 if the hosts have none.
     zones: u8,
     /// See [`Script::replicas`].
@@ -257,6 +260,7 @@ impl Hosts {
             },
             has_conditions: !plan.no_deferrals,
             has_damage: Cell::new(false),
+            has_damaged_index: Cell::new(false),
             zones,
             replicas: script.replicas(),
             used_memory_gib: script.used_memory_gib(),
@@ -610,12 +614,21 @@ impl Hosts {
         self.check_output().map(|()| self.has_damage.set(true))
     }
 
+    /// Announces damage to an index on these hosts.
+    pub fn expect_damaged_index(&self, hosts: &[u8]) -> Result<()> {
+        self.stage.note(format_args!("an index of the hosts {hosts:?} gets damaged"));
+        self.check_output().map(|()| self.has_damaged_index.set(true))
+    }
+
     /// Fails if a host has panicked at any time, has not understood its conditions, or has found damage that nobody has
     /// caused. It repairs such damage, so no other check would notice.
     pub fn check_output(&self) -> Result<()> {
         let mut texts = NEVER_LOGGED.to_vec();
         if !self.has_damage.get() {
             texts.extend(DAMAGE_LOGGED);
+        }
+        if !self.has_damaged_index.get() {
+            texts.push(INDEX_DAMAGE_LOGGED);
         }
         let is_expected = |line: &str| self.backups.as_ref().is_some_and(|backups| backups.explains_damage(line));
         let is_wrong = |line: &&str| texts.iter().any(|text| line.contains(text)) && !is_expected(line);

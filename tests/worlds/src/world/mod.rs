@@ -30,6 +30,7 @@
 //! | `idlers.rs` | idle machines, and what must hold while a fault lasts |
 //! | `crowd.rs`, `differing.rs` | dozens of mostly idle machines; a replica that differs |
 //! | `failing_entry.rs` | a write that fails on one host or on all |
+//! | `damaged_index.rs` | an index that differs from its table |
 //! | `shops.rs`, `till.rs` | machines that charge cards and sell tickets |
 //! | `outside.rs` | what these reach outside of the cluster |
 //! | `cast.rs` | the hosts and the machine of an episode |
@@ -69,6 +70,7 @@ mod conditions;
 mod controllers;
 mod copies;
 mod crowd;
+mod damaged_index;
 mod desk;
 mod diary;
 mod differing;
@@ -378,6 +380,7 @@ impl World {
             Operation::Crowd => crowd::play(episode, operator).await?,
             Operation::Queue => queues::play(episode, operator).await?,
             Operation::FailEntry => failing_entry::play(episode, operator).await?,
+            Operation::DamageIndex => damaged_index::play(episode, operator).await?,
             Operation::Differ => differing::play(episode, operator).await?,
             Operation::CloseRoute => gate::close_route(episode, operator, outside).await?,
             Operation::Certify => {
