@@ -3,7 +3,7 @@
 //! for the quota.
 //!
 //! A template remembers the index of the entry that set each limit. A machine takes only the limits that were set at
-//! its `limits_after` or later.
+//! its `limits_after` or later, and not those in its `uncovered_limits`.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use telegraft_proto::{
 };
 
 use crate::{
+    features::ClusterFeature,
     roles::{check_machines, covering_patterns},
     state::State,
 };
@@ -52,6 +53,15 @@ impl State {
         let first = |one, other| if one == 0 { other } else { one };
         let all = self.templates_of(name).filter_map(|template| template.limits.zip(template.limits_set_at));
         all.reduce(|longer, shorter| (longer.0.zip(shorter.0, first), longer.1.zip(shorter.1, first)))
+    }
+
+    /// Like [`Self::template_limits`], for an existing machine. Its uncovered limits count as set at index 0, so it
+    /// takes them only if it has never had anything from a prefix.
+    #[must_use]
+    pub fn inherited_limits(&self, machine: &MachineRecord) -> Option<(Limits, Limits)> {
+        let (values, set_at) = self.template_limits(&machine.name)?;
+        let uncovered = machine.uncovered_limits.unwrap_or_default();
+        Some((values, set_at.zip(uncovered, |set_at, uncovered| if set_at == uncovered { 0 } else { set_at })))
     }
 
     /// The template by which a write creates a machine with this name, whether or not its quota is used up.
@@ -185,16 +195,23 @@ fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limi
 /// Keeps machines from taking limits that this entry has *uncovered*. For example, when the template of `a/*` loses its
 /// limit of rows, the older limit of `*` applies to `a/1` again, but the machine should keep the value that it has.
 ///
-/// `before` has the indexes at which each machine's limits were set before this entry. `limits_after` rises only just
-/// past the uncovered limits, because a machine may have yet to take newer ones.
+/// `before` has the indexes at which each machine's limits were set before this entry.
 fn skip_uncovered_limits(state: &mut State, before: Vec<(Arc<MachineRecord>, Limits)>) {
     let index = state.index;
     for (machine, before) in before {
         let (_, now) = state.template_limits(&machine.name).unwrap_or_default();
-        let uncovered = now.zip(before, |now, before| if [0, before, index].contains(&now) { 0 } else { now + 1 });
-        let limits_after = uncovered.named().into_iter().map(|(_, first)| first).max().unwrap_or(0);
-        if limits_after > machine.limits_after {
-            state.put_machine(MachineRecord { limits_after, ..MachineRecord::clone(&machine) });
+        let uncovered = now.zip(before, |now, before| if [before, index].contains(&now) { 0 } else { now });
+        let Some(newest) = uncovered.named().into_iter().map(|(_, set_at)| set_at).max().filter(|newest| *newest > 0)
+        else {
+            continue;
+        };
+        if state.supports(ClusterFeature::UncoveredLimits) {
+            let earlier = machine.uncovered_limits.unwrap_or_default();
+            let uncovered_limits = Some(uncovered.zip(earlier, |new, earlier| if new == 0 { earlier } else { new }));
+            state.put_machine(MachineRecord { uncovered_limits, ..MachineRecord::clone(&machine) });
+        } else if newest >= machine.limits_after {
+            // The rule of 0.6.0, by which a machine that is behind also skips all other limits that are as old.
+            state.put_machine(MachineRecord { limits_after: newest + 1, ..MachineRecord::clone(&machine) });
         }
     }
 }
@@ -252,5 +269,30 @@ mod tests {
         remove(&mut state, "a/1*").unwrap();
         let (_, set_at) = state.template_limits("a/1").unwrap();
         assert_eq!((set_at.rows, state.machines[&2].limits_after, set_at.fuel), (1, 2, 4));
+    }
+
+    #[test]
+    fn a_machine_that_is_behind_misses_no_limit_but_the_uncovered_one() {
+        let mut state = State { level: ClusterFeature::UncoveredLimits.level(), ..State::default() };
+        state.put_machine(MachineRecord { group: 2, name: "a/1".into(), ..MachineRecord::default() });
+        let none = Limits::default();
+        let rows = Limits { rows: 5, ..none };
+        let mut apply = |machines: &str, set, unset| {
+            state.index += 1;
+            let request = ChangeTemplate {
+                machines: machines.into(),
+                limits: Some(set),
+                unset_limits: Some(unset),
+                ..ChangeTemplate::default()
+            };
+            change(&mut state, request).unwrap();
+            let machine = &state.machines[&2];
+            let (_, set_at) = state.inherited_limits(machine).unwrap();
+            set_at.map(|_, set_at| u64::from(set_at > 0 && set_at >= machine.limits_after))
+        };
+        apply("a/*", rows, none);
+        apply("*", Limits { fuel: 5, ..rows }, none);
+        assert_eq!(apply("a/*", none, rows), Limits { fuel: 1, ..none }, "the limits that the machine takes");
+        assert_eq!(apply("*", rows, none), Limits { fuel: 1, rows: 1, ..none }, "a limit that is set again counts");
     }
 }

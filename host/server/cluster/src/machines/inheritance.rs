@@ -43,7 +43,7 @@ fn missing_settings_entry(
     let record = directory.machines.get(&group)?;
     let settings = directory.settings(&record.name).into_iter();
     let settings = settings.map(|rule| Setting { name: rule.name.clone(), value: rule.value.clone() }).collect();
-    let limits = directory.template_limits(&record.name).map(|(values, set_at)| InheritedLimits {
+    let limits = directory.inherited_limits(record).map(|(values, set_at)| InheritedLimits {
         values: Some(values),
         set_at: Some(set_at),
         after: record.limits_after,
