@@ -176,7 +176,7 @@ impl Way {
             fleet.ask(1, "cluster init --from all.tar").await?;
         }
         fleet.profile = PLAIN_ADMIN;
-        let audit = fleet.ask(1, "audit").await?.to_string();
+        let audit = fleet.run_as(PLAIN_ADMIN, 1, "audit --json").await?.stdout;
         let closed_at = audit.find("access.required").with_context(|| format!("not closed: {audit}"))?;
         let restored_at = audit.find("machine.restore").with_context(|| format!("not restored: {audit}"))?;
         ensure!(closed_at < restored_at, "the cluster was open when it got its first machine: {audit}");

@@ -87,7 +87,7 @@ async fn the_reference_has_every_setting() -> Result<()> {
     for line in printed(&["config"]).await?.lines() {
         if let Some(comment) = line.strip_prefix("# ") {
             meaning = Some(pages::cell(comment));
-        } else if let Some((key, default)) = line.split_once(" = ") {
+        } else if let Some((key, default)) = line.trim_start_matches('#').split_once(" = ") {
             let meaning = meaning.take().with_context(|| format!("{table}{key} has no description"))?;
             writeln!(page, "| `{table}{key}` | `{default}` | {meaning} |")?;
         } else if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {

@@ -174,6 +174,8 @@ impl Clients {
                 payload: put(value).encode_to_vec().into(),
                 client_id: "patient".to_owned(),
                 request_id: value,
+                // With an expiry of its own, the machine does not track this client, so only the host's expiry guards it.
+                expires_index: u64::MAX,
                 ..WriteCall::default()
             });
             request.set_timeout(PATIENCE);

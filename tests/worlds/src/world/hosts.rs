@@ -212,6 +212,9 @@ impl Hosts {
         let certificate_lifetime = script.is_managed.then(|| stage.pick(&CERTIFICATE_LIFETIMES));
         if let Some(lifetime) = certificate_lifetime {
             settings.push(("TELEGRAFT_TLS_CERTIFICATE_LIFETIME", format!("{}s", lifetime.as_secs())));
+            // Such a host refuses to be open.
+            settings.retain(|(name, _)| *name != "TELEGRAFT_ACCESS_REQUIRED");
+            settings.push(("TELEGRAFT_ACCESS_REQUIRED", "true".to_owned()));
             // Only the hosts use TLS, and not the clients or the operator.
             settings.push(("TELEGRAFT_TLS_CLIENT_PLAINTEXT", "accept".to_owned()));
         } else if !plan.no_calls {
