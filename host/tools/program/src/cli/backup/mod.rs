@@ -102,13 +102,6 @@ pub struct BackupArgs {
     command: Option<BackupCommand>,
 }
 
-impl BackupArgs {
-    /// Whether the command calls a host, rather than working only on backups.
-    pub fn calls_hosts(&self) -> bool {
-        self.command.is_none() && self.from.is_none()
-    }
-}
-
 #[derive(Subcommand, Debug)]
 enum BackupCommand {
     /// Show what a backup contains; with --machine, one machine of a cluster's backup in detail
@@ -190,9 +183,6 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
         (Some(BackupCommand::Verify { file, modules: false }), _) => verify::run(file, output).await,
         (None, Some(file)) => {
             let source = args.from.as_deref().map_or(Source::Hosts { target, survivor: args.survivor }, Source::File);
-            if args.from.is_some() && !target.machine.is_empty() {
-                return Err(Failure::usage("--from copies the whole backup: leave out --machine"));
-            }
             let writing = Box::pin(write::run(source, file, args.compress.map(Into::into), output));
             match &args.from {
                 Some(from) => with_backups_held(from, writing).await,
@@ -359,9 +349,6 @@ async fn print_restored(
 async fn restore_all(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     let selector = &*target.machine;
     let place = input::name(&args.file);
-    if !selector.is_empty() && !args.all {
-        return Err(Failure::usage("the records are those of the whole cluster: leave out --machine"));
-    }
     if !selector.is_empty() && !Selector(selector).is_prefix() {
         return Err(Failure::usage(
             "--all restores all machines, or those of a prefix: to restore one, use --machine with --into",
