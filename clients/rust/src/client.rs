@@ -46,9 +46,11 @@ pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The settings of a [`Client`].
 #[derive(Clone)]
 pub struct Options {
-    /// A bearer token or JWT. Without `tls`, anyone on the network can read it. For tokens that expire, see
+    /// A bearer token or JWT. It needs `tls`, unless all hosts are on this computer. For tokens that expire, see
     /// [`Client::with_tokens`].
     pub token: Option<String>,
+    /// Sends tokens without `tls` to other computers too, although anyone on the network can read them.
+    pub allow_plaintext_token: bool,
     /// Connects with TLS: the CA of the hosts, and the client's own certificate if it has one.
     pub tls: Option<ClientTlsConfig>,
     /// Time limit of a call with all its retries; 30 s by default.
@@ -64,7 +66,17 @@ impl Default for Options {
     fn default() -> Self {
         let timeout = Duration::from_secs(30);
         let attempt_timeout = Duration::from_secs(2);
-        Self { token: None, tls: None, timeout, attempt_timeout, stream: false }
+        Self { token: None, allow_plaintext_token: false, tls: None, timeout, attempt_timeout, stream: false }
+    }
+}
+
+impl Options {
+    /// The address of the first host that must get no token, because others could read it on its way.
+    fn plaintext_host(&self, hosts: &[Host]) -> Option<String> {
+        if self.tls.is_some() || self.allow_plaintext_token {
+            return None;
+        }
+        hosts.iter().find(|host| !host.is_loopback()).map(|host| host.address.clone())
     }
 }
 
@@ -166,7 +178,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// If there is no host, or an address, the token or the TLS settings are malformed.
+    /// If there is no host, or an address, the token or the TLS settings are malformed. Also if the token would cross
+    /// a network without TLS.
     ///
     /// # Panics
     ///
@@ -177,12 +190,17 @@ impl Client {
             Ok(Host::new(address.to_owned(), channel(address, tls)?, channel(address, tls)?))
         };
         let hosts: Vec<_> = hosts.into_iter().map(|address| open(address.as_ref())).collect::<Result<_, _>>()?;
+        if options.token.is_some()
+            && let Some(address) = options.plaintext_host(&hosts)
+        {
+            return Err(OptionsError::PlaintextToken(address));
+        }
         Self::from_hosts(hosts, options)
     }
 
     /// Like [`Client::new`], over the caller's own channels, for example with another connector. [`Options::tls`] has
-    /// no effect. Each channel has a name. Calls go straight to the leader only if its client address is one of the
-    /// names.
+    /// no effect, so the channels themselves must protect the token. Each channel has a name. Calls go straight to the
+    /// leader only if its client address is one of the names.
     ///
     /// # Errors
     ///
@@ -192,7 +210,7 @@ impl Client {
         options: Options,
     ) -> Result<Self, OptionsError> {
         let hosts = hosts.into_iter().map(|(name, channel)| Host::new(name, channel.clone(), channel));
-        Self::from_hosts(hosts.collect(), options)
+        Self::from_hosts(hosts.collect(), Options { allow_plaintext_token: true, ..options })
     }
 
     fn from_hosts(hosts: Vec<Host>, options: Options) -> Result<Self, OptionsError> {
@@ -219,14 +237,18 @@ impl Client {
 
     /// Creates a client on the same connections that gets its tokens from a function, instead of [`Options::token`]. It
     /// calls the function before its first call, and whenever a host refuses the token; calls and subscriptions then
-    /// continue with the new one. They fail if the function does, or if the new token is refused too. Keep the client:
-    /// it has the token.
+    /// continue with the new one. They fail if the function does, if the new token is refused too, or if it would cross
+    /// a network without TLS. Keep the client: it has the token.
     pub fn with_tokens<R, E>(&self, fresh_token: impl Fn() -> R + Send + Sync + 'static) -> Self
     where
         R: Future<Output = Result<String, E>> + Send + 'static,
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
+        let plaintext_host = self.cluster.options.plaintext_host(&self.cluster.hosts);
         let tokens = TokenSource::fresh(Box::new(move || {
+            if let Some(address) = plaintext_host.clone() {
+                return Box::pin(std::future::ready(Err(OptionsError::PlaintextToken(address).into())));
+            }
             let token = fresh_token();
             Box::pin(async move { token.await.map_err(Into::into) })
         }));

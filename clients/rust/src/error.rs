@@ -189,6 +189,11 @@ pub enum OptionsError {
     /// The token cannot be sent as metadata.
     #[error("the token must be ASCII text without a line break")]
     Token,
+    /// A token would be sent to this address, which is not on this computer, without TLS.
+    #[error(
+        "anyone on the network could read a token that is sent to {0} without TLS: set `tls`, or else `allow_plaintext_token`"
+    )]
+    PlaintextToken(String),
     /// A certificate or a key cannot be read.
     #[error("the TLS settings cannot be used")]
     Tls(#[source] tonic::transport::Error),

@@ -2,6 +2,7 @@
 
 use std::{
     future::pending,
+    net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -82,6 +83,14 @@ impl Host {
             reach: Reachability::new(channel),
             probe_channel: aside,
         }
+    }
+
+    /// Whether the host is on this computer. The names under `localhost` are reserved for that (RFC 6761).
+    pub fn is_loopback(&self) -> bool {
+        let (name, _port) = self.address.rsplit_once(':').unwrap_or_default();
+        let ip = name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>();
+        let last_label = name.rsplit('.').next().unwrap_or_default();
+        ip.is_ok_and(|ip| ip.is_loopback()) || last_label.eq_ignore_ascii_case("localhost")
     }
 
     /// The same connection, for a client with other tokens, which needs its own stream.

@@ -8,6 +8,7 @@ mod command_line;
 mod driver;
 mod kv;
 mod links;
+mod plaintext;
 mod proxy;
 mod subscriptions;
 mod tokens;
