@@ -119,8 +119,10 @@ async fn a_damaged_or_missing_module_is_named_and_machines_are_rescued_as_the_ma
     cluster.passed()
 }
 
-/// A type section with `enum { log-in, login }`. Hosts up to 0.6.0 accepted these two names, which now count as equal.
-const EQUAL_NAMES: &[u8] = b"\x07\x10\x01\x6d\x02\x06log-in\x05login";
+/// A type section with `enum { login, login }`, which stands for anything that only an earlier engine has accepted.
+const EQUAL_NAMES: &[u8] = b"\x07\x0f\x01\x6d\x02\x05login\x05login";
+/// A type section with `enum { log-in, login }`. Hosts up to 0.6.0 accepted these two names, which Wasmtime now refuses.
+const SIMILAR_NAMES: &[u8] = b"\x07\x10\x01\x6d\x02\x06log-in\x05login";
 
 /// Makes the backup of a machine in `folder` look as if an earlier release had accepted `module`, and activated it.
 fn add_active_module(folder: &Path, module: &[u8]) -> Result<()> {
@@ -159,5 +161,18 @@ async fn the_check_before_an_upgrade_starts_every_module_and_names_one_that_does
     for part in ["does not run 1 of the backup's 2 modules", &named, "`login` conflicts with"] {
         ensure!(refused.code == 1 && refused.stderr.contains(part), "{part}: {refused:?}");
     }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_module_with_names_that_differ_only_in_hyphens_is_verified_and_restored() -> Result<()> {
+    let cluster = start_with_one_module().await?;
+    fs::write(cluster.folder()?.join("old.wasm"), [KV, SIMILAR_NAMES].concat())?;
+    succeed(&cluster, "telegraft machine create old --module old.wasm").await?;
+    succeed(&cluster, r#"telegraft call Put '{"key": "a", "value": "cmVk"}' --machine old"#).await?;
+    succeed(&cluster, "telegraft backup old.tar --machine old && telegraft backup verify old.tar --modules").await?;
+    succeed(&cluster, "telegraft restore old.tar --into copy").await?;
+    let read = run(&cluster, r#"telegraft call Get '{"key": "a"}' --machine copy --consistency linearizable"#).await?;
+    ensure!(read.stdout.contains("cmVk"), "{read:?}");
     cluster.passed()
 }

@@ -1,11 +1,12 @@
 //! Compiles a module's bytes, in this process or in one of its own, and decides whether the module or this host is the
 //! reason for a failure.
 
-use telegraft_ports::ErrorWithAdvice;
+use telegraft_ports::{Digest, ErrorWithAdvice};
 use wasmparser::{Validator, WasmFeatures};
 
 use super::{
     complexity::complexity_refusal, extend::extend, foreign_imports::first_foreign_import, names::without_long_names,
+    similar_labels::with_distinct_labels,
 };
 use crate::{
     engine,
@@ -17,7 +18,12 @@ use crate::{
 /// # Errors
 ///
 /// [`BadModule::Invalid`] or [`BadModule::TooComplex`], the same on every host.
-pub fn check_complexity(bytes: &[u8]) -> Result<(), BadModule> {
+pub fn check_complexity(module: &[u8]) -> Result<(), BadModule> {
+    check_counts(&with_distinct_labels(module))
+}
+
+/// Like [`check_complexity`], for bytes whose labels are distinct already.
+fn check_counts(bytes: &[u8]) -> Result<(), BadModule> {
     match complexity_refusal(bytes) {
         Ok(None) => Ok(()),
         Ok(Some(why)) => Err(BadModule::TooComplex(why)),
@@ -29,16 +35,17 @@ pub fn check_complexity(bytes: &[u8]) -> Result<(), BadModule> {
 /// module is first [extended](extend), and is compiled unchanged only if that fails. So only the module's own bytes
 /// decide whether it is refused, and why.
 pub(crate) fn compile<T>(
-    bytes: &[u8],
+    module: &[u8],
     restorable: bool,
     mut run_compiler: impl FnMut(&[u8]) -> wasmtime::Result<T>,
 ) -> Result<T, BadModule> {
-    check_complexity(bytes)?;
+    let bytes = &*with_distinct_labels(module);
+    check_counts(bytes)?;
     if let Some(name) = first_foreign_import(bytes) {
         return Err(BadModule::foreign_import(name));
     }
     if restorable
-        && let Some(extended) = extend(bytes)
+        && let Some(extended) = extend(bytes, &Digest::of(module))
         && let Ok(compiled) = run_compiler(&without_long_names(&extended))
     {
         return Ok(compiled);

@@ -71,8 +71,8 @@ struct CoreModuleState<'a> {
 
 /// Returns the component with the added functions, or *parts*, that save and restore its state. Returns `None` if the
 /// component could keep state that no part restores. The component must be valid, so that it cannot refer to anything
-/// that is added.
-pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
+/// that is added. The parts are named after `digest`, which is that of the module as it was uploaded.
+pub(super) fn extend(bytes: &[u8], digest: &Digest) -> Option<Vec<u8>> {
     let types = validated_types(bytes, PROPOSALS)?;
     let mut component = Component::new();
     let sections = split_sections(bytes)?;
@@ -133,7 +133,7 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
             parts.push((instance, None));
         }
     }
-    add_parts(&mut component, &types, &parts, &part_prefix(&Digest::of(bytes)));
+    add_parts(&mut component, &types, &parts, &part_prefix(digest));
     Some(component.finish())
 }
 

@@ -12,6 +12,7 @@ mod functions;
 mod names;
 mod process;
 mod shared;
+mod similar_labels;
 
 use std::{
     fmt,
@@ -372,7 +373,8 @@ impl Compiler {
         self.link(digest, &component)
     }
 
-    /// Checks a compiled component's exports and the types of its imports against the contract, and connects it to the host's functions.
+    /// Checks a compiled component's exports and the types of its imports against the contract, and connects it to the
+    /// host's functions.
     fn link(&self, digest: &Digest, component: &Component) -> Result<PreparedModule, BadModule> {
         let interfaces = check_world(&self.inner.engine, component, digest)?;
         let contract = interfaces.contract;

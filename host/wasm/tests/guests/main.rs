@@ -8,5 +8,6 @@ mod module;
 mod proposals;
 mod refused;
 mod restored;
+mod similar_labels;
 mod store;
 mod wasi;

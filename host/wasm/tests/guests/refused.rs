@@ -115,10 +115,3 @@ fn a_component_for_wasi_0_3_is_told_to_use_0_2() {
         assert!(refusal.contains("build for WASI 0.2"), "{definitions}: {refusal}");
     }
 }
-
-/// The component model has made this rule after the release 0.6.0, whose hosts accepted such a component.
-#[test]
-fn the_refusal_of_names_that_differ_only_in_hyphens_has_both_names() {
-    let refusal = chain(&prepare_with(r#"(type (enum "log-in" "login"))"#).err().expect("a refusal"));
-    assert!(refusal.contains("`login` conflicts with previous") && refusal.contains("`log-in`"), "{refusal}");
-}
