@@ -13,7 +13,7 @@ use telegraft_sqlite::{Database, Trace, Value, on_large_stack};
 use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
 use super::{
-    guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE},
+    guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE, all_migration_names},
     setup::{StopCheck, TrialError, TrialFolder, check_not_stopped},
     value_text::literal,
 };
@@ -60,14 +60,16 @@ struct Statements {
     list: Vec<Statement>,
     /// The names of the migrations that it has recorded, by their numbers.
     names: BTreeMap<u32, String>,
-    /// Whether they are all.
+    /// Whether `list` has all statements.
     are_complete: bool,
+    /// Whether the call has succeeded. `names` then has all names, even if `list` is cut off.
+    has_succeeded: bool,
 }
 
 impl Statements {
     fn from_trace(trace: Trace, has_succeeded: bool) -> Self {
         let are_complete = has_succeeded && trace.statement_count <= STATEMENTS_MAX as u64;
-        let mut statements = Self { are_complete, ..Self::default() };
+        let mut statements = Self { are_complete, has_succeeded, ..Self::default() };
         let mut migration = None;
         for traced in trace.statements.into_iter().take(STATEMENTS_MAX) {
             let is_select = traced.sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
@@ -99,7 +101,7 @@ impl Statements {
         mut recorded: impl Iterator<Item = (&'a u32, &'a String)>,
         active_names: &BTreeMap<u32, String>,
     ) -> Option<EditedMigration> {
-        let has_all_names = self.are_complete || self.names.contains_key(&schema);
+        let has_all_names = self.has_succeeded || self.names.contains_key(&schema);
         let is_named = |number: &u32| active_names.contains_key(number) || self.names.contains_key(number);
         let (number, name) = recorded.find(|(number, name)| is_named(number) && self.number_of(name).is_none())?;
         has_all_names.then(|| EditedMigration {
@@ -393,7 +395,14 @@ impl<'a> MigrationComparison<'a> {
             }
             None => Default::default(),
         };
-        Ok((database, Statements::from_trace(trace, answer.is_ok())))
+        let mut statements = Statements::from_trace(trace, answer.is_ok());
+        if let Some(database) = &database
+            && statements.has_succeeded
+            && !statements.are_complete
+        {
+            statements.names.extend(all_migration_names(database.host()));
+        }
+        Ok((database, statements))
     }
 }
 

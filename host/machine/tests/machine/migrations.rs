@@ -237,6 +237,26 @@ fn named_migrations_are_compared_by_their_names() {
 }
 
 #[test]
+fn a_name_is_missed_after_any_number_of_statements() {
+    const COUNTER_ADDRESS: usize = 0xb000;
+    let counter = format!("(i32.load (i32.const {COUNTER_ADDRESS}))");
+    let many_statements = format!(
+        "(loop $again {} (i32.store (i32.const {COUNTER_ADDRESS}) (i32.add {counter} (i32.const 1)))
+         (br_if $again (i32.lt_u {counter} (i32.const 2100))))",
+        execute("CREATE TABLE IF NOT EXISTS seeds (name)")
+    );
+    let module = |version, last_migration: &str| {
+        let probe = with_migrations(&[CREATE, last_migration]);
+        Probe { version, init_text: format!("{many_statements} {}", probe.init_text).leak(), ..probe }
+    };
+    let mut logged = LoggedRig::empty();
+    logged.install(&module("first", &named(2, "massage", MASSAGE)));
+    let missing = logged.dry_run(&module("branch", &named(2, "yoga", YOGA))).unwrap().edited.unwrap();
+    assert_eq!((missing.kind(), &*missing.name), (Kind::Missing, "massage"));
+    assert_eq!(logged.dry_run(&module("next", &named(2, "massage", MASSAGE))).unwrap().edited, None);
+}
+
+#[test]
 fn a_migration_whose_name_is_not_recorded_yet_must_keep_its_position() {
     let mut logged = LoggedRig::empty();
     logged.install(&with_migrations(&[CREATE, MASSAGE]));
