@@ -184,9 +184,9 @@ async fn an_issuer_is_added_changed_and_removed() -> Result<()> {
     let issuer = IssuerSite::start().await?;
     let key = json!({ "kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(pair.public_key()) });
     issuer.serve("/keys", &json!({ "keys": [key] })).await;
-    let claims = json!({ "iss": "login", "aud": "shop", "sub": "ada", "exp": u32::MAX });
+    let claims = json!({ "iss": "login", "aud": "shop", "sub": "grace", "exp": u32::MAX });
     let signed = [json!({ "alg": "EdDSA" }), claims].map(|part| BASE64.encode(part.to_string())).join(".");
-    let jwt_file = cluster.folder()?.join("ada.jwt");
+    let jwt_file = cluster.folder()?.join("grace.jwt");
     fs::write(&jwt_file, format!("{signed}.{}", BASE64.encode(pair.sign(signed.as_bytes()))))?;
     let identity = async || run_as(&cluster, 1, &jwt_file, "whoami").await?.json();
     ensure!(identity().await?["principal"] == "");
@@ -194,7 +194,7 @@ async fn an_issuer_is_added_changed_and_removed() -> Result<()> {
     let keys = format!("access.jwt_issuer=login access.jwt_audience=shop access.jwt_keys_url={}/keys", issuer.url);
     store(&cluster, &format!("{keys} access.jwt_grants=write")).await?;
     let accepted = until("the issuer's keys", PATIENCE, async || identity().await).await?;
-    ensure!(accepted["principal"] == "ada" && accepted["grants"] == json!(["write"]), "{accepted}");
+    ensure!(accepted["principal"] == "grace" && accepted["grants"] == json!(["write"]), "{accepted}");
 
     // The host has verified this JWT before, and must not remember its grants.
     store(&cluster, "access.jwt_grants=read").await?;

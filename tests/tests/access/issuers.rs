@@ -158,12 +158,15 @@ async fn each_issuer_has_its_own_principals_keys_and_grants(logins: &Logins) -> 
         let me = logins.who(&jwt).await?;
         ensure!(me.principal == principal && me.grants == [grant], "{me:?}");
     }
+    logins.closed.token("billing --role read").await?;
     for (jwt, words) in [
         (jwt(1, "hr", "office", "ada"), "no key"),
         (jwt(9, "hr", "shop", "ada"), "`aud` is not"),
         (jwt(1, "other", "shop", "ada"), "`iss` is not"),
         (jwt(1, &logins.users, "shop", "staff:ada"), "another issuer"),
         (jwt(1, &logins.users, "shop", &format!("sign-in/{:032}", 0)), "who has signed in"),
+        (jwt(1, &logins.users, "shop", "billing"), "one of the cluster's tokens"),
+        (jwt(1, &logins.users, "shop", "admin"), "one of the cluster's tokens"),
     ] {
         logins.until_refused(&jwt, Code::Unauthenticated, words).await?;
     }

@@ -30,6 +30,7 @@ use crate::{
     credential_reload::{CredentialFile, CredentialReload},
     issuer_refresh::{IssuerCopies, IssuerRefresh},
     issuers::Issuers,
+    jwt,
     test_users::{self, TestUsers},
 };
 
@@ -265,6 +266,21 @@ impl Authenticator {
         let granted = granted.into_iter().flat_map(|record| record.grants.clone());
         let grants = granted.chain(is_admin.then(|| ADMIN_ROLE.to_owned())).collect();
         Ok(Some(new_identity(name, CERTIFICATE_PROOF, grants, 0)))
+    }
+
+    /// Refuses a JWT whose principal is the name of a token, because a module could not tell its user from that token's
+    /// holder. This host's `copy` of the directory may lack a token that was created a moment ago.
+    pub(crate) fn check_jwt_principal(&self, actor: &Actor, copy: &State) -> Result<(), Refusal> {
+        if actor.proof != jwt::PROOF {
+            return Ok(());
+        }
+        let is_admin_token = self.admin_token.is_some() && actor.principal == ADMIN_ROLE;
+        let is_stored_token = copy.needs_confirmation(AccessKind::Token, &actor.principal);
+        if is_admin_token || is_stored_token {
+            let message = "the JWT is not accepted: its principal is the name of one of the cluster's tokens";
+            return Err(Refusal::new(Cause::Unauthenticated, message));
+        }
+        Ok(())
     }
 
     /// The JWT whose signature [`Self::identify`] would have to verify, which takes up to a millisecond.

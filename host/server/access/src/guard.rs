@@ -413,6 +413,9 @@ impl Guard {
         if identity.iter().flat_map(|identity| &identity.actor).any(|actor| is_user_id(&actor.principal)) {
             return Err(Refusal::new(Cause::Unauthenticated, "only a user who has signed in can have this principal"));
         }
+        if let Some(actor) = identity.as_ref().and_then(|identity| identity.actor.as_ref()) {
+            self.authenticator.check_jwt_principal(actor, &self.directory.borrow())?;
+        }
         let mut who = Who::Client { identity, address, confirmation: None };
         self.confirm_roles(&mut who).await.map(|()| who)
     }
