@@ -60,7 +60,8 @@ async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()
     ensure!(status.code == 1 && status.stdout.contains("not a member yet"), "{status:?}");
     // Of several hosts, commands skip one that waits.
     let hosts = format!("{},{}", cluster.host(2)?.addresses().client, cluster.host(3)?.addresses().client);
-    let listed = telegraft_tests::command::telegraft(&["--host", &hosts, "sql", "SELECT 1"]).await?;
+    let listed =
+        telegraft_tests::command::telegraft(&["--host", &hosts, "sql", "SELECT 1", "--consistency", "local"]).await?;
     ensure!(listed.code == 0, "{listed:?}");
     let second = at(cluster.client(2)?, &["cluster", "init"]).await?;
     ensure!(

@@ -12,14 +12,16 @@ use comfy_table::{Cell, Table};
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
+    error_details::Reason,
     failure::Failure,
     files,
     operation::Operation,
     output::{Output, counted, format_count, number_cell},
     streams::{stderr_line, stdout_data},
 };
-use telegraft_proto::v1::{SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
+use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
 use telegraft_rows::{distinct_names, is_formula};
+use tonic::{Code, Status};
 
 use super::{
     call::{Freshness, to_hex},
@@ -71,8 +73,10 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
         return Err(Failure::usage("give either --csv or --json"));
     }
     let sql = if args.schema { String::new() } else { args.text()? };
-    let (consistency, min_index) = args.freshness.fields();
     let at_index = args.at_index.unwrap_or_default();
+    // The state at an index is the same on every host that has it.
+    let default_consistency = if at_index == 0 { Consistency::Linearizable } else { Consistency::Local };
+    let (consistency, min_index) = args.freshness.fields_if_given().unwrap_or((default_consistency, 0));
     let statement = SelectRows {
         machine: String::new(),
         sql,
@@ -108,7 +112,19 @@ async fn select(connection: &Connection, statement: &SelectRows) -> Result<Selec
     let request =
         connection.request_within(SelectRows { machine: connection.machine.clone(), ..statement.clone() }, timeout);
     let selected = connection.machines().select(request).await;
-    Ok(selected.map_err(|status| Failure::from_read_status("the statement", &status))?.into_inner())
+    Ok(selected.map_err(|status| failure_of(statement, &status))?.into_inner())
+}
+
+/// The failure of a statement. If it has needed a majority and found none, it says how to read without one.
+fn failure_of(statement: &SelectRows, status: &Status) -> Failure {
+    let failure = Failure::from_read_status("the statement", status);
+    let lacks_majority = failure.has_code(Code::Unavailable)
+        && [Reason::NoLeader, Reason::LeaderChanged, Reason::Deadline].into_iter().any(|one| failure.has_reason(one));
+    if lacks_majority && statement.consistency() == Consistency::Linearizable {
+        return failure
+            .with_note("`--consistency local` reads this host's data without a majority, but it may be outdated");
+    }
+    failure
 }
 
 /// Runs a statement on each machine of a prefix, and prints all rows as one result.
