@@ -97,6 +97,9 @@ pub struct MachineOptions {
     pub host: Option<Arc<dyn HostEnvironment>>,
     /// The clock of reads. Without one, a read has the time of the newest entry.
     pub read_clock: Option<ReadClock>,
+    /// Draws the entropy of a read. Without it, as in simulations that must repeat, a read gets a hash of the newest
+    /// entry's entropy.
+    pub read_entropy: Option<fn() -> (u64, u64)>,
     /// Where the machine halts, because the host has crashed there.
     pub crash_halt: Option<CrashHalt>,
     /// The entries that this replica applies as a stand-in, although they were written for an engine that no host has
@@ -114,7 +117,20 @@ impl MachineOptions {
     /// The context of a read in a state whose newest entry has this one. Its time is never earlier than that entry's.
     pub(crate) fn read_context(&self, entry: Context) -> Context {
         let now_us = self.read_clock.as_ref().map_or(0, |clock| (clock.0)());
-        Context { time_us: entry.time_us.max(now_us), ..entry }
+        Context { time_us: entry.time_us.max(now_us), entropy: self.entropy_of_read(entry.entropy), ..entry }
+    }
+
+    /// The entropy of one read. It is never `of_newest_entry`, from which a read could compute that write's secrets.
+    pub(crate) fn entropy_of_read(&self, of_newest_entry: (u64, u64)) -> (u64, u64) {
+        if let Some(draw) = self.read_entropy {
+            return draw();
+        }
+        let (high, low) = of_newest_entry;
+        let mut hasher = blake3::Hasher::new_derive_key("telegraft entropy of reads");
+        let mut hash = [0; 16];
+        hasher.update(&high.to_le_bytes()).update(&low.to_le_bytes()).finalize_xof().fill(&mut hash);
+        let bits = u128::from_le_bytes(hash);
+        ((bits >> 64) as u64, bits as u64)
     }
 
     pub(crate) fn shares_chunks(&self) -> bool {
@@ -146,6 +162,7 @@ impl Default for MachineOptions {
             modules: None,
             host: None,
             read_clock: None,
+            read_entropy: None,
             crash_halt: None,
             stands_in: None,
             commits_singly_through: 0,

@@ -6,7 +6,7 @@
 //! **Randomness.** Block *n* of the stream is SHA-256 over `telegraft random`, the entry's entropy (high half, then
 //! low) and *n*, each as eight little-endian bytes. `random()` takes the next eight bytes of the stream as a
 //! little-endian number, `randomblob(n)` the next *n* bytes. The stream restarts with each call of a guest: an entry
-//! that is applied again draws the same values. A read uses the entropy of the newest entry, like its context.
+//! that is applied again draws the same values. A read has entropy of its own, in its stamp as in its context.
 
 use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{Connection, OpenFlags, limits::Limit, types::ValueRef};

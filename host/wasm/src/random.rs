@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 /// The purpose of a write's stream.
 const WRITE_PURPOSE: &[u8] = b"telegraft wasi write";
 
-/// The purpose of a read's stream. A read has the entropy of the newest write, and must not repeat that write's bytes.
+/// The purpose of a read's stream, which differs from a write's even for the same entropy.
 const READ_PURPOSE: &[u8] = b"telegraft wasi read";
 
 /// Bytes of a SHA-256 digest.

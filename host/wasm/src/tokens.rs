@@ -1,7 +1,7 @@
 //! The secret tokens of the import `tokens`, which follow from the entry's entropy.
 //!
-//! The libraries' generators and ids reveal the entropy that they get, and a read gets that of the newest write. So a
-//! module with this import gets only a [hash](public_entropy) of it. SQL's and WASI's random values are hashes already.
+//! A module may reveal the entropy that it gets, as the generators and ids of the libraries before 0.7.0 do. So a module
+//! with this import gets only a [hash](public_entropy) of it. SQL's and WASI's random values are hashes already.
 //!
 //! Each value is the first 16 bytes of SHA-256 over its purpose, the entropy (high half, then low) and its number
 //! within the call, each number as eight little-endian bytes. That is a contract: replicas of all releases must agree.

@@ -131,6 +131,9 @@ fn separate_compiled_modules(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// The modules whose reads return random values, which each host draws for itself.
+const WITH_RANDOM_READS: [&str; 2] = ["randomness", "hidden_functions"];
+
 /// Runs one module: activates it, sends the attack as a write while other clients are served, and then as a read to
 /// every host.
 async fn run(cluster: &mut Cluster, honest: &mut Honest, number: usize, attack: &Attack) -> Result<()> {
@@ -169,7 +172,7 @@ async fn run(cluster: &mut Cluster, honest: &mut Honest, number: usize, attack: 
             (Err(one), Err(other)) => one.code() == other.code() && one.message() == other.message(),
             _ => false,
         };
-        ensure!(same, "hosts answer differently: {answers:?}");
+        ensure!(same || WITH_RANDOM_READS.contains(&attack.module), "hosts answer differently: {answers:?}");
     }
     honest.check_kept(cluster.clients()).await?;
     ensure!(cluster.live().len() == ids.len(), "a host has ended");

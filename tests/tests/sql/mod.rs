@@ -3,6 +3,7 @@
 
 mod explain;
 mod files;
+mod freshness;
 mod import;
 mod round_trip;
 mod write;

@@ -1,7 +1,13 @@
 //! The context that a call takes from its log entry: index, time and entropy, for the module and for its SQL. The SQL
 //! functions that use it are tested in `host/sqlite`, without a machine.
 
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicU64, Ordering},
+};
+
 use bytes::Bytes;
+use telegraft_machine::MachineOptions;
 use telegraft_ports::{Machine, Outcome};
 use telegraft_proto::internal::Command;
 
@@ -27,7 +33,7 @@ fn the_context_carries_index_time_and_entropy_and_time_never_goes_back() {
 }
 
 #[test]
-fn sql_has_the_time_and_the_random_numbers_of_the_entry_and_in_a_query_of_the_newest_one() {
+fn sql_has_the_time_and_the_random_numbers_of_the_entry_and_a_read_has_other_numbers() {
     let mut rig = Rig::probe();
     let sql = "SELECT datetime('subsec') || ' ' || hex(randomblob(8))";
     let ask = |rig: &mut Rig, time_us, (entropy_high, entropy_low)| -> Outcome {
@@ -40,6 +46,26 @@ fn sql_has_the_time_and_the_random_numbers_of_the_entry_and_in_a_query_of_the_ne
         (1_234_567_000_000_000, (0, 1), "2009-02-13 23:31:30.123 B2507FBCC609EBAB"),
     ] {
         assert_eq!(ask(&mut rig, time_us, entropy), Ok(Bytes::from_static(expected.as_bytes())));
-        assert_eq!(rig.text(sql), expected);
+        let read = rig.text(sql);
+        assert!(read.starts_with("2009-02-13 23:31:30.123 ") && read != expected, "{read}");
     }
+}
+
+#[test]
+fn each_read_draws_its_own_entropy_wherever_it_runs() {
+    static DRAWS: AtomicU64 = AtomicU64::new(0);
+    let options = MachineOptions {
+        read_entropy: Some(|| (DRAWS.fetch_add(1, Ordering::Relaxed), 0)),
+        ..MachineOptions::default()
+    };
+    let mut rig = Rig::probe().reopen_with(options);
+    let sql = "SELECT hex(randomblob(16))";
+    let mut values = vec![rig.ahead([call("q", sql)]).remove(0).unwrap()];
+    for _ in 0..2 {
+        let (_, outcome) = rig.machine.query_ahead("q", sql.as_bytes(), None).unwrap().expect("a short read");
+        values.push(outcome.unwrap());
+    }
+    rig.machine.make_visible().unwrap();
+    values.extend([rig.text(sql), rig.text(sql)].map(Bytes::from));
+    assert_eq!(values.iter().collect::<BTreeSet<_>>().len(), 5, "{values:?}");
 }

@@ -141,11 +141,13 @@ fn a_query_that_is_canceled_before_it_begins_does_not_run() {
 }
 
 #[test]
-fn a_querys_context_is_that_of_the_newest_entry() {
+fn a_querys_context_has_the_index_and_the_time_of_the_newest_entry_but_not_its_entropy() {
     let mut rig = Rig::probe();
     let applied = rig.one(call("context", "")).unwrap();
     let (index, read) = rig.reader.query("context", b"").unwrap();
-    assert_eq!(read.unwrap(), applied);
+    let read = read.unwrap();
+    assert_eq!(read[..16], applied[..16]);
+    assert_ne!(read[16..], applied[16..]);
     assert_eq!(index, rig.reader.applied_index());
 }
 

@@ -61,6 +61,7 @@ pub(super) fn options_for(
         modules: Some(modules.clone()),
         host: Some(Arc::new(HostSurroundings(host.clone()))),
         read_clock: Some(ReadClock(Arc::new(move || clock_host.clock.agreed_now_us()))),
+        read_entropy: Some(rand::random),
         crash_halt: crash.map(|crash| crash.stop(&record.name)),
         stands_in: stand_in.map(|by| by.after + 1..=by.through),
         commits_singly_through: if shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
