@@ -6,6 +6,7 @@ through `Store`, so they also run natively: `telegraft.testing` replaces the hos
 
 import datetime
 import functools
+import hashlib
 from collections.abc import Callable, Mapping
 from typing import Any, overload
 
@@ -99,8 +100,10 @@ class StoreError(Exception):
 
 
 # The low 62 bits of an id, and all 64 bits of an integer.
-_TAIL = (1 << 62) - 1
-_WORD = (1 << 64) - 1
+# The bits of an id that its number and its random bits share.
+_SHARED_BITS = 57
+# The highest number of an id: its length must fit into 5 bits.
+_ID_NUMBER_MAX = (1 << 31) - 1
 
 
 class Caller:
@@ -147,7 +150,7 @@ class Context:
         self.index = index
         #: Microseconds since the Unix epoch; never smaller than an earlier entry's. A read has the present time.
         self.time_us = time_us
-        #: Two 64-bit integers drawn by the leader: the only source of randomness. Both 0 in some reads.
+        #: Two 64-bit integers, which are the only source of randomness. They reveal all ids and random values of the call.
         self.entropy = entropy
         self._caller = caller
         self._ids_drawn = 0
@@ -169,28 +172,23 @@ class Context:
         """Generates an endless sequence of ids for this entry: UUIDs of version 7, as text. All sequences of a context
         share one counter, so each `next(context.ids())` is a new id.
 
-        The head is the time (48 bits of milliseconds, 12 bits of 1/4,096 milliseconds); the last 62 bits are the mixed
-        entropy plus the number of the id within the entry.
+        The head is the time (48 bits of milliseconds, 12 bits of 1/4,096 milliseconds). The last 62 bits begin with the
+        number of the id within the entry, after 5 bits for its length, and the rest is random. So the ids of an entry
+        ascend, and none reveals another.
         """
         milliseconds = (self.time_us // 1_000) & ((1 << 48) - 1)
         fraction = self.time_us % 1_000 * 4_096 // 1_000
         head = milliseconds << 16 | 7 << 12 | fraction
         high, low = self.entropy
-        first = _mix(high ^ _mix(low))
         while True:
-            tail = (first + self._ids_drawn) & _TAIL
+            number = min(self._ids_drawn, _ID_NUMBER_MAX)
+            length = number.bit_length()
+            random_bits = _SHARED_BITS - length
+            digest = hashlib.shake_128(b"id %d %d %d" % (high, low, self._ids_drawn)).digest(8)
+            tail = length << _SHARED_BITS | number << random_bits | int.from_bytes(digest, "big") >> (64 - random_bits)
             self._ids_drawn += 1
             digits = f"{head:016x}{1 << 63 | tail:016x}"
             yield "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
-
-
-def _mix(bits):
-    """Mixes the bits, so that every input bit affects every output bit (splitmix64's finalizer)."""
-    bits ^= bits >> 30
-    bits = bits * 0xBF58476D1CE4E5B9 & _WORD
-    bits ^= bits >> 27
-    bits = bits * 0x94D049BB133111EB & _WORD
-    return bits ^ bits >> 31
 
 
 class Store:

@@ -11,6 +11,7 @@ import gc
 import hashlib
 import os
 import random
+import struct
 import sys
 import time
 from collections.abc import Callable
@@ -20,15 +21,19 @@ from .zones import use_packaged_zones
 
 Function = Callable[..., Any]
 
+# As many words as one block of SHAKE-128 has.
+_WORDS = struct.Struct("<21Q")
+
 
 class Entry:
     """The time and the random bytes of one call."""
 
     def __init__(self, index: int, time_us: int, entropy: tuple[int, int], is_read: bool) -> None:
         self.time_us, self.is_read = time_us, is_read
-        # A read has the context of the newest write, and must not draw the ids and tokens of that write again.
+        # On hosts before 0.7.0, a read has the entropy of the newest write, and must not draw its values again.
         self._seed = (index, time_us, *entropy, is_read)
         self._draws = 0
+        self._spare_words: list[int] = []
 
     def draw(self, size: int) -> bytes:
         """The next random bytes."""
@@ -36,6 +41,16 @@ class Entry:
             raise ValueError("negative argument not allowed")
         self._draws += 1
         return hashlib.shake_128(b"%d %d %d %d %d %d" % (*self._seed, self._draws)).digest(size)
+
+    def draw_bits(self, count: int) -> int:
+        """A number of so many random bits. Small numbers share one hash, which costs much more fuel than each of them."""
+        if count < 0:
+            raise ValueError("number of bits must be non-negative")
+        if count > 64:
+            return int.from_bytes(self.draw((count + 7) // 8), "big") >> (-count % 8)
+        if not self._spare_words:
+            self._spare_words = list(_WORDS.unpack(self.draw(_WORDS.size)))
+        return self._spare_words.pop() >> (64 - count)
 
 
 class _Running(_thread._local):
@@ -162,25 +177,40 @@ _SHARED: Any = vars(random)["_inst"]
 _ALL_CALLS = object()
 
 
-def _follow_entries(generator: Any) -> None:
-    """Has a generator that was made outside of calls take a new seed at its first use in each call."""
+# What a generator does in a call that has chosen no seed for it. Its own algorithm, the Mersenne Twister, would let earlier
+# values reveal later ones. All other methods draw through the first two.
+_UNSEEDED_METHODS: dict[str, Function] = {
+    "random": lambda generator, entry: entry.draw_bits(53) / (1 << 53),
+    "getrandbits": lambda generator, entry, k: entry.draw_bits(k),
+    "gauss": lambda generator, entry, mu=0.0, sigma=1.0: generator.normalvariate(mu, sigma),
+}
 
-    def lazily(method: Function) -> Function:
+
+def _follow_entries(generator: Any) -> None:
+    """Has a generator without a seed of the author's choice take its values from the entry of each call."""
+
+    def following(name: str) -> Function:
+        method = getattr(type(generator), name)
+        # `getstate`, and a subclass's own method, need a state. They get a new seed at their first use in each call.
+        unseeded = _UNSEEDED_METHODS.get(name) if method is getattr(random.Random, name) else None
+
         @functools.wraps(method)
         def use(*args: Any, **named: Any) -> Any:
             if generator._seeded_in is not _ALL_CALLS:
-                if not running.entry:
+                entry = running.entry
+                if not entry:
                     _used_outside("a random source")
-                elif generator._seeded_in is not running.entry:
-                    random.Random.seed(generator)
+                elif generator._seeded_in is not entry:
+                    if unseeded:
+                        return unseeded(generator, entry, *args, **named)
+                    random.Random.seed(generator, entry.draw_bits(256))
             return method(generator, *args, **named)
 
         return staticmethod(use)
 
     generator._seeded_in = None
-    # All other methods draw through the first two.
-    for name in "random", "getrandbits", "gauss", "getstate":
-        setattr(generator, name, lazily(getattr(type(generator), name)))
+    for name in *_UNSEEDED_METHODS, "getstate":
+        setattr(generator, name, following(name))
 
 
 def _generators() -> list[tuple[object, object]]:
@@ -193,9 +223,8 @@ def _generators() -> list[tuple[object, object]]:
 
     @functools.wraps(original_seed)
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
-        if a is None and running.entry:
-            a = int.from_bytes(running.entry.draw(32), "big")
-        original_seed(self, a, version)
+        # Without a seed, the original would ask the system for one.
+        original_seed(self, running.entry.draw_bits(256) if a is None and running.entry else a, version)
         if a is None:
             _follow_entries(self)
         else:

@@ -32,7 +32,7 @@ class Retry(NamedTuple):
     """When a request is sent again: after a failed connection, a timeout, or the status 408, 429, 500, 502, 503 or 504. A number
     that is 0 has its default."""
 
-    #: Maximum number of attempts of one leader. By default there is none.
+    #: Maximum number of attempts. By default there is none.
     attempts: int = 0
     #: The pause after the first attempt (1 s). It doubles with each further one, up to `pause_max_ms` (5 minutes).
     first_pause_ms: int = 0

@@ -228,7 +228,7 @@ class Machine:
     def _read(self, method, request, caller):
         """The encoded reply; None if the read waits."""
         wishes = Wishes(self.module, method)
-        with self.store.calling("read", self.time_us, self._entropy()):
+        with self.store.calling("read", self.time_us, self._entropy(is_read=True)):
             reply = self._call(method.path, request, caller, is_read=True, wishes=wishes)
         return None if wishes.waits else reply
 
@@ -241,7 +241,7 @@ class Machine:
     def _step(self, caller, step, is_read):
         if not is_read:
             return self._write(lambda: self._call(ON_STREAM, step, caller, is_read=False))
-        with self.store.calling("read", self.time_us, self._entropy()):
+        with self.store.calling("read", self.time_us, self._entropy(is_read=True)):
             return self._call(ON_STREAM, step, caller, is_read=True)
 
     def subscribe(self, method, /, **fields):
@@ -387,11 +387,12 @@ class Machine:
             call.headers.setdefault("idempotency-key", str(key))
         self.store.calls[call.id] = call
 
-    def _entropy(self):
-        return self.index * 0x9E3779B97F4A7C15 & (1 << 64) - 1, self.index ^ zlib.crc32(self.name.encode()) << 32
+    def _entropy(self, is_read=False):
+        """As on a host, a read does not have the entropy of the newest write."""
+        return (self.index * 0x9E3779B97F4A7C15 + is_read) & (1 << 64) - 1, self.index ^ zlib.crc32(self.name.encode()) << 32
 
     def _run(self, answer, *arguments, caller=None, is_read=False, wishes=None):
-        entropy = self._entropy()
+        entropy = self._entropy(is_read)
         wishes = self.store.wishes = wishes or Wishes(self.module, None)
         entry.begin(self.index, self.time_us, entropy, is_read)
         try:

@@ -208,7 +208,7 @@ impl<'a> Command<'a> {
         id
     }
 
-    /// Random numbers, the same on every replica. Each call starts a new sequence. They are uniform, but not secret.
+    /// Random numbers, the same on every replica. Each call starts a new sequence. None reveals another.
     pub fn random(&self) -> Random {
         let stream = self.sequences.get();
         self.sequences.set(stream + 1);

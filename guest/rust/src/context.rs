@@ -8,13 +8,19 @@
 //! | 4 | version, 7 |
 //! | 12 | the rest of the time, in 4,096ths of a millisecond (section 6.2, method 3) |
 //! | 2 | variant, binary 10 |
-//! | 62 | the entry's mixed entropy, plus the number of the id within the entry |
+//! | 5 | the length *n*, in bits, of the id's number within the entry |
+//! | *n* | that number, which keeps the ids of an entry distinct and in order |
+//! | 57 − *n* | random bits of this id alone |
 
 use uuid::Uuid;
 
-use crate::{Context, Failure, random::mix};
+use crate::{Context, Failure, Random};
 
-const TAIL_MASK: u64 = (1 << 62) - 1;
+/// The bits of an id that its number and its random bits share.
+const SHARED_BITS: u32 = 57;
+
+/// The highest number of an id: its length must fit into 5 bits.
+const NUMBER_MAX: u64 = (1 << 31) - 1;
 
 impl Context {
     /// The ids for this entry. Equal contexts give equal ids, so create one sequence per call, and take all ids from
@@ -22,27 +28,31 @@ impl Context {
     pub fn ids(&self) -> Ids {
         let milliseconds = (self.time_us / 1_000) & ((1 << 48) - 1);
         let fraction = (self.time_us % 1_000) * 4_096 / 1_000;
-        let (high, low) = self.entropy;
         Ids {
             head: (milliseconds << 16) | (7 << 12) | fraction,
-            // All 128 bits of the entropy affect the 62 that fit.
-            tail: mix(high ^ mix(low)) & TAIL_MASK,
+            number: 0,
+            random: Random::new(self, Random::STREAM_OF_IDS),
         }
     }
 }
 
-/// The ids of one entry. All are different, and ascending unless the last 62 bits overflow.
+/// The ids of one entry. All are different and ascending, and none reveals another.
 pub struct Ids {
     head: u64,
-    tail: u64,
+    /// The number of the next id.
+    number: u64,
+    random: Random,
 }
 
 impl Ids {
     /// The next id.
     pub fn draw(&mut self) -> Uuid {
-        let id = Uuid::from_u64_pair(self.head, (1 << 63) | self.tail);
-        self.tail = (self.tail + 1) & TAIL_MASK;
-        id
+        let number = self.number.min(NUMBER_MAX);
+        self.number += 1;
+        let length = u64::BITS - number.leading_zeros();
+        let random_bits = SHARED_BITS - length;
+        let order = (u64::from(length) << SHARED_BITS) | (number << random_bits);
+        Uuid::from_u64_pair(self.head, (1 << 63) | order | (self.random.draw() >> (u64::BITS - random_bits)))
     }
 }
 
@@ -84,12 +94,28 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_one_entry_differ_even_if_the_tail_wraps() {
+    fn ids_of_one_entry_ascend_and_none_follows_from_the_one_before() {
         let mut ids = context(1, (3, 4)).ids();
-        ids.tail = TAIL_MASK - 1;
-        let drawn: std::collections::BTreeSet<_> = (0..5).map(|_| ids.draw()).collect();
-        assert_eq!(drawn.len(), 5);
-        assert!(drawn.iter().all(|id| id.get_version_num() == 7 && id.get_variant() == uuid::Variant::RFC4122));
+        let drawn: Vec<Uuid> = (0..1_000).map(|_| ids.draw()).collect();
+        assert!(drawn.is_sorted_by(|one, next| one < next));
+        let low_bits = |id: &Uuid| id.as_u128() as u32;
+        let steps: std::collections::BTreeSet<u32> =
+            drawn.windows(2).map(|pair| low_bits(&pair[1]).wrapping_sub(low_bits(&pair[0]))).collect();
+        assert_eq!(steps.len(), 999);
+
+        ids.number = NUMBER_MAX - 1;
+        let last = [ids.draw(), ids.draw(), ids.draw()];
+        assert!(last.iter().all(|id| id.get_version_num() == 7 && id.get_variant() == uuid::Variant::RFC4122));
+    }
+
+    /// The tests of the library for TypeScript expect the same ids.
+    #[test]
+    fn ids_have_the_documented_format() {
+        let mut ids = context(1_700_000_000_123_456, (1, 2)).ids();
+        assert_eq!(
+            [ids.draw(), ids.draw()].map(|id| id.to_string()),
+            ["018bcfe5-687b-774b-8035-92ee72c827d2", "018bcfe5-687b-774b-83d2-4cf55543ea5e"]
+        );
     }
 
     #[test]

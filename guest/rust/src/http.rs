@@ -46,7 +46,7 @@ pub struct Header {
 /// field that is zero has its default: `Retry { attempts: 3, ..Retry::default() }`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Retry {
-    /// Maximum number of attempts of one leader; by default there is none.
+    /// Maximum number of attempts; by default there is none.
     pub attempts: u32,
     /// The pause after the first attempt (1 second). It doubles with each further one.
     pub first_pause: Duration,

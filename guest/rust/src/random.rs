@@ -1,47 +1,41 @@
 //! Random numbers from the log entry: the same on every replica, because they are computed from the
 //! entry's entropy.
 //!
-//! The generator is xoshiro256++ (Blackman and Vigna, "Scrambled Linear Pseudorandom Number
-//! Generators", 2021), seeded with splitmix64, as its authors recommend. The numbers are uniform,
-//! but not secret: anyone who can read the log can compute them.
+//! Each number is SipHash-2-4 (Aumasson and Bernstein, "SipHash: a fast short-input PRF", 2012) of its stream and its
+//! position there, with the entropy as the key. So no number reveals another one, or the entropy. But anyone who can
+//! read the log can compute them all.
 
 use crate::Context;
-
-/// The increment of splitmix64.
-const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A sequence of random numbers; see [`Command::random`](crate::Command::random).
 #[derive(Clone, Debug)]
 pub struct Random {
-    state: [u64; 4],
+    entropy: (u64, u64),
+    stream: u64,
+    /// Number of earlier draws.
+    position: u64,
 }
 
 impl Random {
+    /// The stream of `getrandom` in a write. Those of `Command::random` count from 0.
+    #[cfg(telegraft_build)]
+    pub(crate) const STREAM_OF_WRITES: u64 = u64::MAX;
+    /// The same in a read. On hosts before 0.7.0, a read has the entropy of the newest write.
+    #[cfg(telegraft_build)]
+    pub(crate) const STREAM_OF_READS: u64 = u64::MAX - 1;
+    /// The stream of ids.
+    pub(crate) const STREAM_OF_IDS: u64 = u64::MAX - 2;
+
     /// The sequence with number `stream` of an entry. Equal contexts and streams give equal numbers; different ones
     /// give unrelated numbers.
     pub fn new(context: &Context, stream: u64) -> Self {
-        let (high, low) = context.entropy;
-        let mut seed = mix(high).wrapping_add(mix(mix(low).wrapping_add(stream)));
-        let mut state = [0; 4];
-        for word in &mut state {
-            seed = seed.wrapping_add(GOLDEN_GAMMA);
-            *word = mix(seed);
-        }
-        // The all-zero state, which would only produce zeros, cannot occur: `mix` maps only one seed to zero.
-        Self { state }
+        Self { entropy: context.entropy, stream, position: 0 }
     }
 
     /// Returns 64 random bits.
     pub fn draw(&mut self) -> u64 {
-        let [a, b, c, d] = &mut self.state;
-        let drawn = a.wrapping_add(*d).rotate_left(23).wrapping_add(*a);
-        let shifted = *b << 17;
-        *c ^= *a;
-        *d ^= *b;
-        *b ^= *c;
-        *a ^= *d;
-        *c ^= shifted;
-        *d = d.rotate_left(45);
+        let drawn = sip_hash(self.entropy, self.stream, self.position);
+        self.position += 1;
         drawn
     }
 
@@ -79,8 +73,47 @@ impl Random {
     }
 }
 
-/// A 64-bit finalizer: every input bit affects every output bit (the constants are those of
-/// splitmix64).
+/// SipHash-2-4 of a message of two little-endian words.
+fn sip_hash(key: (u64, u64), first_word: u64, second_word: u64) -> u64 {
+    /// The last word of a message has its length in bytes as its highest byte.
+    const LAST_WORD: u64 = 16 << 56;
+    let mut state = [
+        key.0 ^ 0x736f_6d65_7073_6575,
+        key.1 ^ 0x646f_7261_6e64_6f6d,
+        key.0 ^ 0x6c79_6765_6e65_7261,
+        key.1 ^ 0x7465_6462_7974_6573,
+    ];
+    for word in [first_word, second_word, LAST_WORD] {
+        state[3] ^= word;
+        state = sip_round(sip_round(state));
+        state[0] ^= word;
+    }
+    state[2] ^= 0xff;
+    for _ in 0..4 {
+        state = sip_round(state);
+    }
+    state[0] ^ state[1] ^ state[2] ^ state[3]
+}
+
+#[inline]
+fn sip_round(state: [u64; 4]) -> [u64; 4] {
+    let [mut v0, mut v1, mut v2, mut v3] = state;
+    v0 = v0.wrapping_add(v1);
+    v1 = v1.rotate_left(13) ^ v0;
+    v0 = v0.rotate_left(32);
+    v2 = v2.wrapping_add(v3);
+    v3 = v3.rotate_left(16) ^ v2;
+    v0 = v0.wrapping_add(v3);
+    v3 = v3.rotate_left(21) ^ v0;
+    v2 = v2.wrapping_add(v1);
+    v1 = v1.rotate_left(17) ^ v2;
+    v2 = v2.rotate_left(32);
+    [v0, v1, v2, v3]
+}
+
+/// A 64-bit finalizer: every input bit affects every output bit (the constants are those of splitmix64). It can be
+/// inverted, so it only serves to make the entropy of native tests.
+#[cfg(feature = "sqlite")]
 pub(crate) fn mix(mut bits: u64) -> u64 {
     bits ^= bits >> 30;
     bits = bits.wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -98,11 +131,18 @@ mod tests {
     }
 
     #[test]
-    fn the_generator_is_xoshiro256_plus_plus() {
-        // The first numbers of the reference implementation for the state 1, 2, 3, 4.
-        let mut random = Random { state: [1, 2, 3, 4] };
-        let drawn: Vec<u64> = (0..4).map(|_| random.draw()).collect();
-        assert_eq!(drawn, [41_943_041, 58_720_359, 3_588_806_011_781_223, 3_591_011_842_654_386]);
+    #[expect(deprecated, reason = "it is the standard library's only hasher that is specified to be SipHash-2-4")]
+    fn each_number_is_the_keyed_hash_of_its_stream_and_its_position() {
+        use std::hash::{Hasher as _, SipHasher};
+
+        for (entropy, stream) in [((0, 0), 0), ((1, u64::MAX), 7), ((0x0123_4567_89ab_cdef, 2), u64::MAX)] {
+            let mut random = random(entropy, stream);
+            for position in 0..3 {
+                let mut hasher = SipHasher::new_with_keys(entropy.0, entropy.1);
+                hasher.write(&[stream, position].map(u64::to_le_bytes).concat());
+                assert_eq!(random.draw(), hasher.finish());
+            }
+        }
     }
 
     #[test]

@@ -16,12 +16,6 @@ use std::{
 
 use crate::{Context, Level, Random, log};
 
-/// The number of the entry's random sequence for `getrandom` in a write. Those of `Command::random` count from 0.
-const STREAM_OF_WRITES: u64 = u64::MAX;
-
-/// The same in a read, which has the entropy of the newest write, and must not draw that write's ids again.
-const STREAM_OF_READS: u64 = u64::MAX - 1;
-
 /// `telegraft module build` finds this text by its first and its last words, and makes it the message of the standard
 /// library's errors of the kind `Unsupported`.
 const UNSUPPORTED: &str = "A module has no files, sockets or processes. Keep data in tables or use include_bytes!, read \
@@ -43,13 +37,17 @@ thread_local! {
     /// The time and the entropy of the running call, and the number of its sequence.
     static ENTRY: Cell<(u64, (u64, u64), u64)> = const { Cell::new((0, (0, 0), 0)) };
     /// The call's sequence, from its first use on.
-    static RANDOM_EVENT_TIMERS: RefCell<Option<Random>> = const { RefCell::new(None) };
+    static RANDOM: RefCell<Option<Random>> = const { RefCell::new(None) };
 }
 
 /// Begins a call.
 pub(crate) fn enter(context: &Context, is_read: bool) {
-    ENTRY.set((context.time_us, context.entropy, if is_read { STREAM_OF_READS } else { STREAM_OF_WRITES }));
-    RANDOM_EVENT_TIMERS.set(None);
+    ENTRY.set((
+        context.time_us,
+        context.entropy,
+        if is_read { Random::STREAM_OF_READS } else { Random::STREAM_OF_WRITES },
+    ));
+    RANDOM.set(None);
 }
 
 /// The text of a panic, with advice if something was used that modules do not have.
@@ -75,7 +73,7 @@ unsafe fn __getrandom_v03_custom(start: *mut u8, length: usize) -> Result<(), No
     };
     let (time_us, entropy, stream) = ENTRY.get();
     let first = || Random::new(&Context { index: 0, time_us, entropy, caller: None }, stream);
-    RANDOM_EVENT_TIMERS.with_borrow_mut(|random| random.get_or_insert_with(first).fill(bytes));
+    RANDOM.with_borrow_mut(|random| random.get_or_insert_with(first).fill(bytes));
     Ok(())
 }
 

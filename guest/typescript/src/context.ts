@@ -2,8 +2,14 @@
 
 import { Failure } from "./failure.js";
 import { shortcuts } from "./shortcuts.js";
+import { sipHash } from "./siphash.js";
 
-const TAIL = (1n << 62n) - 1n;
+/** The stream of `sipHash` for ids, as in the library for Rust. */
+export const ID_STREAM = (1n << 64n) - 3n;
+/** The bits of an id that its number and its random bits share. */
+export const SHARED_BITS = 57n;
+/** The highest number of an id: its length must fit into 5 bits. */
+export const ID_NUMBER_MAX = (1n << 31n) - 1n;
 
 export type CallerKind = "anonymous" | "certificate" | "token" | "machine";
 
@@ -81,7 +87,7 @@ export class Context {
   index: bigint;
   /** Microseconds since the Unix epoch, never smaller than an earlier entry's. */
   timeUs: bigint;
-  /** Two numbers of 64 bits, drawn by the leader: the only source of randomness. Both are 0 in some reads. */
+  /** Two numbers of 64 bits, which are the only source of randomness. They reveal all ids and random values of the call. */
   entropy: [bigint, bigint];
   /** Many functions never ask for their caller, so a `HostCaller` is converted only then. */
   #caller: Caller | HostCaller | undefined;
@@ -116,8 +122,8 @@ export class Context {
    * Generates an endless sequence of ids for this entry: UUIDs of version 7, as text. All sequences of a context share one counter,
    * so each `context.ids().next().value` is a new id.
    *
-   * The head is the time (48 bits of milliseconds, 12 bits of 1/4,096 milliseconds); the last 62 bits are the mixed entropy
-   * plus the number of the id within the entry.
+   * The head is the time (48 bits of milliseconds, 12 bits of 1/4,096 milliseconds). The last 62 bits begin with the number of the
+   * id within the entry, after 5 bits for its length, and the rest is random. So the ids of an entry ascend, and none reveals another.
    */
   *ids(): Generator<string, never> {
     const { timeUs, entropy } = this;
@@ -135,7 +141,11 @@ export function idOf(timeUs: bigint, entropyHigh: bigint, entropyLow: bigint, nu
   const milliseconds = BigInt.asUintN(48, timeUs / 1000n);
   const fraction = ((timeUs % 1000n) * 4096n) / 1000n;
   const head = (milliseconds << 16n) | (7n << 12n) | fraction;
-  const tail = (mix(entropyHigh ^ mix(entropyLow)) + number) & TAIL;
+  const shownNumber = number < ID_NUMBER_MAX ? number : ID_NUMBER_MAX;
+  const length = BigInt(32 - Math.clz32(Number(shownNumber)));
+  const randomBits = SHARED_BITS - length;
+  const random = sipHash(entropyHigh, entropyLow, ID_STREAM, number) >> (64n - randomBits);
+  const tail = (length << SHARED_BITS) | (shownNumber << randomBits) | random;
   return withHyphens(((head << 64n) | (1n << 63n) | tail).toString(16).padStart(32, "0"));
 }
 
@@ -144,7 +154,7 @@ export function withHyphens(digits: string): string {
   return `${digits.slice(0, 8)}-${digits.slice(8, 12)}-${digits.slice(12, 16)}-${digits.slice(16, 20)}-${digits.slice(20)}`;
 }
 
-/** Mixes the bits, so that every input bit affects every output bit (splitmix64's finalizer). */
+/** Mixes the bits, so that every input bit affects every output bit (splitmix64's finalizer). For the seeds of tests. */
 export function mix(bits: bigint): bigint {
   bits ^= bits >> 30n;
   bits = BigInt.asUintN(64, bits * 0xbf58476d1ce4e5b9n);

@@ -1,13 +1,15 @@
 // The language's clocks and random sources, computed from the entry of the running call.
 
-import { mix, withHyphens, type Context } from "./context.js";
+import { withHyphens, type Context } from "./context.js";
 import { UsageError, noted } from "./failure.js";
+import { shortcuts } from "./shortcuts.js";
+import { randomBitsOf } from "./siphash.js";
 
 export interface Call {
   context: Context;
   isRead: boolean;
-  /** The state of the generator, once the call has drawn a number. */
-  random?: number[];
+  /** Number of the call's draws of random bits, once it has made one. */
+  draws?: bigint;
 }
 
 let running: Call | undefined;
@@ -40,31 +42,18 @@ function milliseconds(what: string): number {
   return Number(callFor(what).context.timeUs / 1000n);
 }
 
-/** A read has the context of the newest write, and must not repeat the ids that this has drawn. */
-function seed({ context: { index, timeUs, entropy }, isRead }: Call): number[] {
-  const high = mix(entropy[0] ^ mix(index ^ (isRead ? 1n << 63n : 0n)));
-  const low = mix(entropy[1] ^ mix(timeUs ^ high));
-  const words = [high ^ mix(low), low].flatMap((half) => [half >> 32n, half]);
-  return words.map((word) => Number(BigInt.asIntN(32, word)));
-}
-
-/** The next 32 bits of xoshiro128** (Blackman and Vigna, "Scrambled linear pseudorandom number generators", 2021). */
+/** The call's next 53 random bits. Bitwise operators take the lowest 32 of them. */
 function draw(call: Call): number {
-  const state = (call.random ??= seed(call));
-  const times5 = Math.imul(state[1], 5);
-  const shifted = state[1] << 9;
-  state[2] ^= state[0];
-  state[3] ^= state[1];
-  state[1] ^= state[2];
-  state[0] ^= state[3];
-  state[2] ^= shifted;
-  state[3] = (state[3] << 11) | (state[3] >>> 21);
-  return Math.imul((times5 << 7) | (times5 >>> 25), 9) >>> 0;
+  const { entropy } = call.context;
+  // On hosts before 0.7.0, a read has the entropy of the newest write.
+  const stream = call.isRead ? 1n : 0n;
+  const position = call.draws ?? 0n;
+  call.draws = position + 1n;
+  return shortcuts.randomBits(entropy[0], entropy[1], stream, position) ?? randomBitsOf(entropy[0], entropy[1], stream, position);
 }
 
 function random(): number {
-  const call = callFor("Math.random()");
-  return ((draw(call) >>> 5) * 2 ** 26 + (draw(call) >>> 6)) / 2 ** 53;
+  return draw(callFor("Math.random()")) / 2 ** 53;
 }
 
 function getRandomValues<T extends ArrayBufferView>(array: T): T {
@@ -74,7 +63,7 @@ function getRandomValues<T extends ArrayBufferView>(array: T): T {
   }
   const bytes = new Uint8Array(array.buffer, array.byteOffset, array.byteLength);
   for (let at = 0, bits = 0; at < bytes.length; at++, bits >>>= 8) {
-    bytes[at] = at % 4 === 0 ? (bits = draw(call)) : bits;
+    bytes[at] = at % 4 === 0 ? (bits = draw(call) >>> 0) : bits;
   }
   return array;
 }

@@ -30,7 +30,7 @@ export function secret(name: string, prefix = ""): Secret {
 
 /** When a request is sent again: after a failed connection, a timeout, or the status 408, 429, 500, 502, 503 or 504. */
 export interface Retry {
-  /** Maximum number of attempts of one leader. By default there is none. */
+  /** Maximum number of attempts. By default there is none. */
   attempts?: number;
   /** The pause after the first attempt (1 s). It doubles with each further one, up to `pauseMaxMs` (5 minutes). */
   firstPauseMs?: number;

@@ -21,6 +21,7 @@ export interface Shortcuts {
   /** The names of the columns are left in the mailbox. */
   queryArrays(sql: unknown, params: unknown[]): StatementOutcome<Value[][]>;
   queryObjects(sql: unknown, params: unknown[]): StatementOutcome<Row[]>;
+  randomBits(entropyHigh: unknown, entropyLow: unknown, stream: unknown, position: unknown): number | undefined;
 }
 
 /** A new function of the engine's own kind, which returns undefined. The build replaces its pointer to C code. */
@@ -37,6 +38,7 @@ export const shortcuts: Shortcuts = {
   log: placeholder(),
   queryArrays: placeholder(),
   queryObjects: placeholder(),
+  randomBits: placeholder(),
 };
 
 export const SHORTCUT_NAMES = Object.keys(shortcuts) as (keyof Shortcuts)[];

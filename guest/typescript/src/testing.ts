@@ -232,7 +232,7 @@ export class Machine<S extends Service = Service> {
     }
     const run = (step: Uint8Array, isRead: boolean): Uint8Array =>
       isRead
-        ? this.store.read(this.#context(), () => asModule(this.module.name, () => this.#exchange("read", ON_STREAM, step, caller)))
+        ? this.store.read(this.#readContext(), () => asModule(this.module.name, () => this.#exchange("read", ON_STREAM, step, caller)))
         : this.#write(() => this.#exchange("apply", ON_STREAM, step, caller));
     const stream = new OpenStream<unknown, Output<S, Name>>(method as unknown as Method, run, this.#observers);
     if (fields !== undefined || !method.streamsRequests) {
@@ -286,7 +286,7 @@ export class Machine<S extends Service = Service> {
 
   /** Undefined if the read waits. */
   #tryRead<Name extends MethodName<S>>(method: Name, request: Uint8Array, caller: Caller | undefined): Reply<S, Name> | undefined {
-    const reply = this.store.read(this.#context(), () => asModule(this.module.name, () => this.#call("read", method, request, caller)));
+    const reply = this.store.read(this.#readContext(), () => asModule(this.module.name, () => this.#call("read", method, request, caller)));
     return this.store.waits ? undefined : reply;
   }
 
@@ -443,13 +443,20 @@ export class Machine<S extends Service = Service> {
     return new Context(this.index, this.timeUs, entropy, caller);
   }
 
+  /** As on a host, a read does not have the entropy of the newest write. */
+  #readContext(caller?: Caller): Context {
+    const [high, low] = this.#context().entropy;
+    return new Context(this.index, this.timeUs, [BigInt.asUintN(64, ~high), low], caller);
+  }
+
   #call<Name extends MethodName<S>>(answer: "apply" | "read", name: Name, request: Uint8Array, caller: Caller | undefined): Reply<S, Name> {
     const { path, answer: output } = this.module.method(name);
     return fromBinary(output, this.#exchange(answer, path, request, caller)) as Reply<S, Name>;
   }
 
   #exchange(answer: "apply" | "read", path: string, request: Uint8Array, caller: Caller | undefined): Uint8Array {
-    const reply = this.module[answer](this.store, this.#context(caller), path, request);
+    const context = answer === "read" ? this.#readContext(caller) : this.#context(caller);
+    const reply = this.module[answer](this.store, context, path, request);
     if (reply.length > this.store.limits.reply_bytes) {
       throw new Failure("RESOURCE_EXHAUSTED", `the reply has ${reply.length} bytes, over the limit reply_bytes of ${this.store.limits.reply_bytes}`);
     }

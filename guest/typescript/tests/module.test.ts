@@ -96,6 +96,15 @@ test("several sequences of a context give the ids of one", () => {
   assert.equal(new Set(drawn).size, 3);
 });
 
+test("the ids of an entry are those of the library for Rust, ascend, and do not follow from each other", () => {
+  const ids = new Context(1n, 1_700_000_000_123_456n, [1n, 2n]).ids();
+  const drawn = Array.from({ length: 300 }, () => ids.next().value);
+  assert.deepEqual(drawn.slice(0, 2), ["018bcfe5-687b-774b-8035-92ee72c827d2", "018bcfe5-687b-774b-83d2-4cf55543ea5e"]);
+  assert.deepEqual(drawn.toSorted(), drawn);
+  const lowBits = drawn.map((id) => parseInt(id.slice(-8), 16));
+  assert.equal(new Set(lowBits.slice(1).map((bits, at) => bits - lowBits[at])).size, 299);
+});
+
 test("bytes have the engine's methods", () => {
   const bytes = Uint8Array.fromHex("fbff");
   assert.deepEqual([bytes.toBase64(), bytes.toBase64({ alphabet: "base64url", omitPadding: true })], ["+/8=", "-_8"]);

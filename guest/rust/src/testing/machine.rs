@@ -540,7 +540,9 @@ impl<M: Module> TestMachine<M> {
         caller: Option<Caller>,
         run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let context = Context { time_us: self.context.time_us.max(self.clock_us), caller, ..self.context };
+        // As on a host, a read does not have the entropy of the newest write.
+        let entropy = (!self.context.entropy.0, self.context.entropy.1);
+        let context = Context { time_us: self.context.time_us.max(self.clock_us), entropy, caller, ..self.context };
         self.store.begin(&context);
         self.store.read_of_kind(kind, |store| run(store, &context))
     }

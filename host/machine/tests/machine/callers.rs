@@ -106,7 +106,8 @@ fn a_machine_changes_between_the_contracts_with_its_data() {
         |rig: &Rig, name| rig.reader.query_as("chat.v1.Chat/GetMessages", &request, token(name).as_ref()).unwrap().1;
     let messages = read(&logged.rig, "bob").unwrap();
     let report = logged.rehearse_module(CHAT);
-    assert_eq!((report.commands, report.differing), (4, 0));
+    // Three of the writes make an id, which the library computes in another way since 0.7.0.
+    assert_eq!((report.commands, report.differing), (4, 3));
 
     logged.rig.install(CHAT, false);
     // A message of the old version is found by its id, and the rollback cancels the alarm of a reminder.

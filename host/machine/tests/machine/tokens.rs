@@ -7,8 +7,8 @@ use crate::probe::{Rig, call};
 
 /// The first token of an entry with the entropy 1 and 2.
 const TOKEN: &str = "0d026221d18be9441983812ea55f50d9";
-/// The library's first random number for the hash of that entropy. The entropy itself would give 1291833351799807212.
-const NUMBER: &str = "14147490387206785850";
+/// The library's first random number for the hash of that entropy. The entropy itself would give 11889338546037428710.
+const NUMBER: &str = "12532105772812790664";
 
 #[test]
 fn a_token_follows_from_entropy_that_the_module_never_sees() {

@@ -45,6 +45,7 @@ export const [add, sub, mul, and, or, shiftLeft, shiftRight] = [0x6a, 0x6b, 0x6c
 export const [isZero64, eq64, ne64, greater64] = [0x50, 0x51, 0x52, 0x56].map((code) => op(code));
 export const [add64, sub64, mul64, divide64, remainder64] = [0x7c, 0x7d, 0x7e, 0x80, 0x82].map((code) => op(code));
 export const [and64, or64, xor64, shiftLeft64, shiftSigned64, shiftRight64] = [0x83, 0x84, 0x85, 0x86, 0x87, 0x88].map((code) => op(code));
+export const [leadingZeros64, rotateLeft64] = [0x79, 0x89].map((code) => op(code));
 export const [eqDouble, toFloat, toDouble, floatToDouble] = [0x61, 0xb6, 0xb9, 0xbb].map((code) => op(code));
 export const [bitsOfFloat, bitsOfDouble, floatOfBits, doubleOfBits] = [0xbc, 0xbd, 0xbe, 0xbf].map((code) => op(code));
 export const [narrow, widenSigned, widen, select, drop, exit, trap] = [0xa7, 0xac, 0xad, 0x1b, 0x1a, 0x0f, 0x00].map((code) => op(code));

@@ -10,11 +10,12 @@ import { encode } from "./encoder.js";
 import { EXPORTS } from "./exports.js";
 import { id } from "./ids.js";
 import { log } from "./log.js";
+import { randomBits } from "./random.js";
 import { execute, queryArrays, queryObjects } from "./statements.js";
 import { byteLength } from "./text.js";
 import { resizeBuffer } from "./values.js";
 
-const SHORTCUTS: Record<keyof Shortcuts, Func> = { byteLength, decode, encode, execute, id, log, queryArrays, queryObjects };
+const SHORTCUTS: Record<keyof Shortcuts, Func> = { byteLength, decode, encode, execute, id, log, queryArrays, queryObjects, randomBits };
 
 /** The functions that the engine calls through its table. The shortcuts come first, in the order of `SHORTCUT_NAMES`. */
 export const TABLE_FUNCTIONS: Func[] = [...SHORTCUT_NAMES.map((shortcutName) => SHORTCUTS[shortcutName]), resizeBuffer];

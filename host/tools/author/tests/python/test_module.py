@@ -1,13 +1,14 @@
 """Native tests of the library."""
 
 import datetime
+import itertools
 import random
 import time
 import unittest
 
 from google.protobuf import descriptor_pool, message, message_factory
 from module import module
-from telegraft import codec
+from telegraft import Context, codec, entry
 from telegraft.testing import Machine
 
 SHAPES = message_factory.GetMessageClass(descriptor_pool.Default().FindMessageTypeByName("Odd_Names.V1.Shapes"))
@@ -53,6 +54,23 @@ class Library(unittest.TestCase):
                     rows = [{name: value, "uint32": 5} for value in values]
                     expected = outcome(lambda rows=rows: [encoder.encode(row) for row in rows])
                     self.assertEqual(outcome(lambda rows=rows: encoder.encode_all(rows)), expected, rows)
+
+    def test_no_id_or_random_value_follows_from_an_earlier_one(self):
+        ids = list(itertools.islice(Context(1, 1, (2, 3)).ids(), 300))
+        self.assertEqual(sorted(ids), ids)
+        low_bits = [int(one[-8:], 16) for one in ids]
+        self.assertEqual(len({after - before for before, after in itertools.pairwise(low_bits)}), 299)
+
+        entry.begin(1, 1, (2, 3), is_read=False)
+        self.addCleanup(entry.end)
+        for generator in random, random.Random():
+            generator.getrandbits(32)
+            # The values so far have left no state from which the next ones follow.
+            self.assertEqual(generator.getstate()[1][-1], 624)
+            state = generator.getstate()
+            drawn = generator.random()
+            generator.setstate(state)
+            self.assertEqual(generator.random(), drawn)
 
     def test_clocks_and_random_sources_are_the_usual_ones_outside_of_calls(self):
         machine = Machine(module)

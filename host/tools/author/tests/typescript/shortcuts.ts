@@ -4,6 +4,7 @@ import { ScalarType, fromBinary, type DescField, type DescMessage } from "@bufbu
 import { idOf } from "@telegraft/module/inner/context";
 import { decode } from "@telegraft/module/inner/decode";
 import { shortcuts } from "@telegraft/module/inner/shortcuts";
+import { randomBitsOf } from "@telegraft/module/inner/siphash";
 
 import module from "./module.js";
 import { Context, Store, StoreError, byteLength, type Param, type Value } from "./.telegraft/index.js";
@@ -154,8 +155,9 @@ function checkIds(): string[] {
   const dice = new Dice();
   const differences: string[] = [];
   for (let round = 0; round < 200; round++) {
-    const given = [dice.bits(), dice.bits(), dice.bits(), dice.bits()] as const;
-    if (shortcuts.id(...given) !== idOf(...given)) {
+    const number = BigInt.asUintN(round % 32, dice.bits());
+    const given = [dice.bits(), dice.bits(), dice.bits(), number] as const;
+    if (shortcuts.id(...given) !== idOf(...given) || shortcuts.randomBits(...given) !== randomBitsOf(...given)) {
       differences.push(given.join());
     }
   }
