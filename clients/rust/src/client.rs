@@ -80,13 +80,13 @@ impl Options {
     }
 }
 
-/// The ids of a write, for a caller that repeats it from another client or process. The repetition gets the original
-/// reply within the machine's next 65,536 entries. After those it is a new write.
+/// The ids of a write, for a caller that repeats it from another client or process. Within a day, the repetition gets
+/// the original reply, or fails with the reason `WRITE_EXPIRED` if the machine has forgotten that reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteId {
     /// Name of the session: 1 to 64 bytes.
     pub client_id: String,
-    /// Number of the write, unique within the session.
+    /// Number of the write, higher than those of the session's earlier writes.
     pub request_id: NonZeroU64,
 }
 
@@ -512,7 +512,11 @@ impl Client {
                 self.locate(token, timing).await?;
                 *sent_with = Some(token.clone());
                 let LogPosition { index, origin } = self.seen();
-                write.expires_index = index.saturating_add(self.expiry_entries);
+                // The caller may repeat a write with ids of its own at any time, so no expiry could guard it. Without
+                // one, the machine tracks the request ids.
+                if write.client_id == self.cluster.client_id {
+                    write.expires_index = index.saturating_add(self.expiry_entries);
+                }
                 write.origin = origin;
             }
             Call::Read(read) => {

@@ -46,6 +46,7 @@ impl<'a> Arbitrary<'a> for Data {
             origin: u.int_in_range(0..=2)?,
             skipped: u.ratio(1, 16)?,
             first_attempt_ms: if u.ratio(1, 4)? { u.arbitrary()? } else { 0 },
+            tracks_client: u.arbitrary()?,
         };
         Ok(Data(command.encode_to_vec().into()))
     }
@@ -205,6 +206,7 @@ fn of_calls(u: &mut Unstructured<'_>) -> Result<Body> {
                 receiver: u.int_in_range(0..=2)?,
                 sender_index: number(u)?,
                 attempt: number(u)?,
+                begun_attempt: u.int_in_range(0..=2)?,
             };
             Body::EndCalls(EndCalls { calls: vec![ended] })
         }

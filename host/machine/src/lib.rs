@@ -71,7 +71,7 @@
 //! # Sessions
 //!
 //! The answer to a request with a client id is kept for [`SESSION_ENTRIES`] entries, and returned again if the same
-//! client repeats the request.
+//! client repeats the request. A later repetition is refused, by the time of its first attempt or by its request id.
 //!
 //! # Events and alarms
 //!

@@ -464,6 +464,17 @@ pub enum Cause {
          and check the client's clock"
     )]
     AttemptInFuture { ahead_ms: u64 },
+    #[error(
+        "the machine has forgotten this client's requests up to {highest}, so request {request} may have been applied before: \
+         read the state to find out, and give a new write a higher request id or a new client id"
+    )]
+    RequestForgotten { request: u64, highest: u64 },
+    #[error(
+        "the machine has had {max} client ids {} within a day, and cannot track another one: use one client id for many \
+         writes, or send the time of the write's first attempt (telegraft-first-attempt-ms)",
+        if *is_of_caller { "of this caller" } else { "of all callers" }
+    )]
+    TooManyClients { max: u64, is_of_caller: bool },
 }
 
 fn activations(number: u64) -> &'static str {
@@ -520,6 +531,7 @@ impl Cause {
             | Self::StatementMemory { .. }
             | Self::TooManyModules { .. }
             | Self::TooManyNames { .. }
+            | Self::TooManyClients { .. }
             | Self::BadFileUse(BadFileUse::TooMany)
             | Self::BadOutgoing(BadOutgoing::Output(BadOutput::TooMany { .. }))
             | Self::BadOutgoing(BadOutgoing::TooManyPending { .. } | BadOutgoing::TooLarge { .. })
@@ -540,6 +552,7 @@ impl Cause {
             | Self::BadFileUse(_)
             | Self::BadReply(_)
             | Self::AttemptTooOld
+            | Self::RequestForgotten { .. }
             | Self::TransactionLost { .. } => Code::Aborted,
             Self::DeferredForeignKey
             | Self::NoModuleActive
@@ -640,6 +653,8 @@ impl Cause {
             Self::AnsweredByRead { .. } => "ANSWERED_BY_READ",
             Self::AttemptTooOld => "ATTEMPT_TOO_OLD",
             Self::AttemptInFuture { .. } => "ATTEMPT_IN_FUTURE",
+            Self::RequestForgotten { .. } => "REQUEST_FORGOTTEN",
+            Self::TooManyClients { .. } => "TOO_MANY_CLIENTS",
         }
     }
 

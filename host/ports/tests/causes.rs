@@ -209,7 +209,9 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::NotYet => vec![Cause::AnsweredByRead { method: text("a.B/C"), request: vec![8, 1] }],
         Cause::AnsweredByRead { .. } => vec![Cause::AttemptTooOld],
         Cause::AttemptTooOld => vec![Cause::AttemptInFuture { ahead_ms: 3_000 }],
-        Cause::AttemptInFuture { .. } => Vec::new(),
+        Cause::AttemptInFuture { .. } => vec![Cause::RequestForgotten { request: 3, highest: 17 }],
+        Cause::RequestForgotten { .. } => vec![Cause::TooManyClients { max: 100_000, is_of_caller: true }],
+        Cause::TooManyClients { .. } => Vec::new(),
     }
 }
 

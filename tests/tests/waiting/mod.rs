@@ -6,6 +6,7 @@
 
 mod caller;
 mod calls;
+mod late_retries;
 mod metadata;
 mod python;
 mod statuses;

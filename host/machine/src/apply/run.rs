@@ -27,9 +27,11 @@ use crate::{
     outcomes::record::OutcomeRecord,
     state::{
         calls::{inbox::StreamMark, results::UnhandledResult},
+        clients::{self, TrackingLimits},
         first_attempts::{self, Admission},
         history::{self, HistoryEvent},
         receipts,
+        sessions::SessionRequest,
     },
 };
 
@@ -141,7 +143,7 @@ impl SqliteMachine {
         if command.epoch < batch.state().fence && body.is_by_name() {
             return Ok(EntryResult::refused(Cause::Sealed));
         }
-        if let Some(cause) = self.core.late_retry_refusal(batch, command)? {
+        if let Some(cause) = self.core.late_retry_refusal(batch, command, session.as_ref())? {
             return Ok(EntryResult::refused(cause));
         }
         // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
@@ -362,13 +364,25 @@ fn log_refused_outputs(ended: &CallAbort) {
 }
 
 impl Core {
-    /// Why a write that carries the time of its first attempt must not be applied; `None` if it may be.
-    fn late_retry_refusal(&mut self, batch: &Batch, command: &Command) -> Result<Option<Cause>, MachineFault> {
-        if command.first_attempt_ms == 0 {
-            return Ok(None);
-        }
+    /// Why a write that no session has answered must not be applied, because it may be a late retry or could not be
+    /// guarded against one. `None` if it may be applied.
+    fn late_retry_refusal(
+        &mut self,
+        batch: &Batch,
+        command: &Command,
+        session: Option<&SessionRequest<'_>>,
+    ) -> Result<Option<Cause>, MachineFault> {
         let session_entries = self.options().session_entries;
-        match first_attempts::admit(self.conn()?, batch.entry(), session_entries, command.first_attempt_ms)? {
+        let admission = if command.first_attempt_ms != 0 {
+            first_attempts::admit(self.conn()?, batch.entry(), session_entries, command.first_attempt_ms)?
+        } else if command.tracks_client
+            && let Some(request) = session
+        {
+            clients::admit(self.conn()?, batch.entry(), TrackingLimits::new(session_entries), request)?
+        } else {
+            return Ok(None);
+        };
+        match admission {
             Admission::Refused(cause) => return Ok(Some(cause)),
             Admission::Admitted { is_first: true } => self.database_mut()?.host_schema_changed(),
             Admission::Admitted { is_first: false } => {}

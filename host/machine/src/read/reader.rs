@@ -382,7 +382,9 @@ pub fn check_restored_folder(
     let level = schema::host_sql("the tables", || {
         let has_level_10_tables =
             telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?;
-        Ok(if schema::has_first_attempts_table(conn)? || schema::has_continuity_table(conn)? {
+        Ok(if schema::has_client_tables(conn)? {
+            14
+        } else if schema::has_first_attempts_table(conn)? || schema::has_continuity_table(conn)? {
             13
         } else if receipts::has_deliveries(conn)? || stored_files::has_tables(conn)? {
             12
@@ -441,7 +443,7 @@ pub(super) struct ReadSession<'r> {
     inner: &'r ReaderInner,
     database: Option<Box<Database>>,
     view: View,
-    /// The context of all its reads. They must have the same time, because they share statements.
+    /// The index and the time of all its reads. They must have the same time, because they share statements.
     context: Context,
     cancellation: &'r Cancellation,
     /// Whether no further read can run.
@@ -478,7 +480,9 @@ impl ReadSession<'_> {
         let (database, outcome) = if lacks_route {
             (database, Err(Cause::Module { code: Code::InvalidArgument, message: route::only_by_route(method) }.into()))
         } else {
-            self.inner.read_in_view(database, &mut self.view, self.context, &read, self.cancellation)?
+            let context =
+                Context { entropy: self.inner.options.entropy_of_read(self.view.meta.entropy), ..self.context };
+            self.inner.read_in_view(database, &mut self.view, context, &read, self.cancellation)?
         };
         let database = self.database.insert(database);
         let marks = database.end_tracking_reads();

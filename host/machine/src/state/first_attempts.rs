@@ -22,15 +22,20 @@ const AHEAD_MS_MAX: u64 = 2_000;
 /// Number of blocks in the entries that a session lasts. A block counts as forgotten when its first entry is.
 const BLOCKS: u64 = 16;
 
-/// What [`admit`] has decided.
+/// What a guard against late retries has decided.
 pub(crate) enum Admission {
     /// The write may be applied, and is recorded.
     Admitted {
-        /// Whether the table was created for it.
+        /// Whether the guard's tables were created for it.
         is_first: bool,
     },
     /// It must not be applied.
     Refused(Cause),
+}
+
+/// Number of entries in a block, if sessions last for `session_entries`.
+pub(super) fn block_entries(session_entries: u64) -> u64 {
+    (session_entries / BLOCKS).max(1)
 }
 
 /// Decides about a guarded write for which no session has an answer. `session_entries` is how long sessions last.
@@ -46,7 +51,7 @@ pub(crate) fn admit(
     }
     let first_attempt_ms = first_attempt_ms.cast_signed();
     let oldest_remembered = entry.index.saturating_sub(session_entries).cast_signed();
-    let block_entries = (session_entries / BLOCKS).max(1);
+    let block_entries = block_entries(session_entries);
     let block_start = (entry.index - entry.index % block_entries).cast_signed();
     host_sql("the first attempts of writes", || {
         let is_first = !has_first_attempts_table(conn)?;

@@ -3,6 +3,7 @@
 pub(crate) mod active;
 pub(crate) mod attempts;
 pub(crate) mod calls;
+pub(crate) mod clients;
 pub(crate) mod connections;
 pub(crate) mod detail;
 pub(crate) mod fence;

@@ -27,6 +27,8 @@
 //! | `_telegraft_file_totals` | the number and the bytes of the files in a state |
 //! | `_telegraft_fence` | the lowest epoch of calls (one row); created by the first seal ([`super::fence`]) |
 //! | `_telegraft_first_attempts` | the newest first attempt in a block of entries; created by the first guarded write ([`super::first_attempts`]) |
+//! | `_telegraft_clients` | the request ids of a tracked client; like the next one, created by the first tracked write ([`super::clients`]) |
+//! | `_telegraft_client_totals` | the number of a caller's tracked clients |
 //! | `_telegraft_continuity` | the last break in service, and the generation (one row); created for the first module that imports it ([`Continuity`]) |
 //! | `_telegraft_live` | the one row with the settings of events, and the totals of events and alarms; like the next two, created when it is first needed ([`super::live`]) |
 //! | `_telegraft_events` | the events of an entry, by its index |
@@ -397,6 +399,24 @@ pub(crate) fn has_first_attempts_table(conn: &Connection) -> rusqlite::Result<bo
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The tables for tracked clients.
+pub(crate) const CLIENT_TABLES: &str = "
+CREATE TABLE _telegraft_clients(
+    session BLOB PRIMARY KEY,
+    caller BLOB NOT NULL,
+    time_us INTEGER NOT NULL,
+    requests BLOB NOT NULL
+) STRICT, WITHOUT ROWID;
+CREATE INDEX _telegraft_clients_by_time ON _telegraft_clients(time_us);
+CREATE TABLE _telegraft_client_totals(caller BLOB PRIMARY KEY, clients INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+";
+
+/// Whether the database has the [`CLIENT_TABLES`].
+pub(crate) fn has_client_tables(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_clients')";
+    conn.query_row(sql, [], |row| row.get(0))
+}
+
 /// The table for the breaks in service.
 pub(crate) const CONTINUITY_TABLE: &str = "
 CREATE TABLE _telegraft_continuity(
@@ -625,6 +645,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_continuity_table(conn)? {
         new.execute_batch(CONTINUITY_TABLE)?;
+    }
+    if has_client_tables(conn)? {
+        new.execute_batch(CLIENT_TABLES)?;
     }
     if has_duplicates(conn)? {
         new.execute_batch(DUPLICATES_TABLE)?;

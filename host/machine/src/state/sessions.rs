@@ -109,6 +109,20 @@ impl<'c> SessionRequest<'c> {
         };
         SessionRequest { client, session, number, call }
     }
+
+    /// The name of the session.
+    pub(super) fn session(&self) -> &str {
+        &self.session
+    }
+
+    /// The part of the session's name that stands for the caller. It is empty for an anonymous one.
+    pub(super) fn caller_part(&self) -> &str {
+        self.session.strip_prefix(self.client).unwrap_or_default()
+    }
+
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
 }
 
 const _: () = assert!(CLIENT_ID_BYTES_MAX <= 2 * blake3::OUT_LEN, "see `Request::new`");

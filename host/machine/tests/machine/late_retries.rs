@@ -1,12 +1,13 @@
-//! The time of a write's first attempt: a machine refuses the write if it may have forgotten an attempt of that time.
+//! A machine refuses a write of which it may have forgotten an attempt. It knows that by the time of the write's first
+//! attempt, or by the request ids of a tracked client.
 
 use bytes::Bytes;
-use telegraft_machine::SESSION_ENTRIES;
+use telegraft_machine::{MachineOptions, SESSION_ENTRIES};
 use telegraft_ports::{Cause, Code, Machine, Outcome};
 use telegraft_proto::internal::Command;
 use telegraft_raft::{Entry, EntryKind};
 
-use crate::probe::{Rig, call, code, command, with_session};
+use crate::probe::{Rig, call, code, command, entry, with_session};
 
 const COUNT: &str = "SELECT count(*) FROM t";
 const START_MS: u64 = 1_800_000_000_000;
@@ -70,4 +71,71 @@ fn a_clock_that_is_a_little_ahead_does_not_let_a_retry_through() {
     let retry = attempt(&mut rig, "ahead", first_attempt_ms, START_MS + MINUTE_MS);
     assert!(is_too_old(&retry), "{retry:?}");
     assert_eq!(rig.number(COUNT), 1);
+}
+
+/// A write of a tracked client, which adds a row.
+fn tracked_write(index: u64, client: &str, request: u64) -> Command {
+    let write = with_session(command(index, call("exec", "INSERT INTO t(v) VALUES (NULL)")), client, request);
+    Command { tracks_client: true, ..write }
+}
+
+fn apply_tracked(rig: &mut Rig, client: &str, request: u64) -> Outcome {
+    rig.command(tracked_write(rig.next(), client, request))
+}
+
+#[test]
+fn a_forgotten_request_of_a_tracked_client_is_refused_also_after_a_restart_and_from_a_snapshot() {
+    let mut rig = Rig::probe();
+    let first = apply_tracked(&mut rig, "app", 7);
+    apply_empty_entries(&mut rig, SESSION_ENTRIES - 2);
+    apply_tracked(&mut rig, "app", 3).expect("an id that another has overtaken");
+    assert_eq!(apply_tracked(&mut rig, "app", 7), first);
+
+    let mut restored = Rig::empty();
+    restored.restore(&rig.take()).unwrap();
+    let digests = [rig.reopen(), restored].map(|mut rig| {
+        let retry = apply_tracked(&mut rig, "app", 7);
+        assert_eq!(retry, Err(Cause::RequestForgotten { request: 7, highest: 7 }.into()));
+        assert_eq!(rig.number(COUNT), 2);
+        apply_tracked(&mut rig, "app", 8).unwrap();
+        apply_tracked(&mut rig, "other", 1).unwrap();
+        assert_eq!(rig.number(COUNT), 4);
+        rig.digest()
+    });
+    assert_eq!(digests[0], digests[1]);
+}
+
+#[test]
+fn entries_from_before_the_tracking_of_clients_are_applied_as_they_were() {
+    let mut rig = Rig::probe();
+    for _ in 0..2 {
+        rig.command(Command { tracks_client: false, ..tracked_write(rig.next(), "app", 1) }).unwrap();
+        apply_empty_entries(&mut rig, SESSION_ENTRIES);
+    }
+    assert_eq!(rig.number(COUNT), 2);
+}
+
+#[test]
+fn batches_and_lost_transactions_do_not_change_what_is_tracked() {
+    let run = |batch_entries: usize| {
+        let mut rig = Rig::probe().reopen_with(MachineOptions { session_entries: 16, ..MachineOptions::default() });
+        let next_entry = |index: u64| {
+            // Every fifth write repeats an id of long ago.
+            let request = if index.is_multiple_of(5) { index / 2 } else { index };
+            let write = tracked_write(index, &format!("client {}", index % 3), request);
+            // This statement makes SQLite roll back the whole transaction, from the first tracked write on.
+            let aborting = call("exec", "INSERT OR ROLLBACK INTO t(k) VALUES (-1), (-1)");
+            entry(index, if index % 7 == 3 { Command { body: Some(aborting), ..write } } else { write })
+        };
+        let entries: Vec<Entry> = (rig.next()..200).map(next_entry).collect();
+        let outcomes: Vec<Outcome> =
+            entries.chunks(batch_entries).flat_map(|batch| rig.machine.apply_ahead(batch).unwrap()).collect();
+        rig.machine.make_visible().unwrap();
+        (outcomes, rig.digest())
+    };
+    let (outcomes, digest) = run(1);
+    let rejections = || outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
+    assert!(rejections().any(|rejection| matches!(rejection.cause, Cause::RequestForgotten { .. })));
+    assert!(rejections().any(|rejection| matches!(rejection.cause, Cause::TransactionLost { .. })));
+    assert_eq!(run(50), (outcomes, digest));
 }

@@ -122,7 +122,8 @@ pub enum Cause {
     WriteExpired,
     /// Too few hosts have disk space for more writes.
     DiskFull,
-    /// A first write would create more machines than its template or the cluster allows.
+    /// A first write would create more machines than its template or the cluster allows, or a machine cannot track
+    /// another client.
     QuotaUsed,
     /// A write would create a machine whose name an unfinished restore awaits.
     Restoring,
@@ -413,6 +414,12 @@ impl Refusal {
         self.metadata.get(CAUSE_KEY).is_some_and(|name| name == cause.name())
     }
 
+    /// Whether the machine has refused a write because it may have applied it before, and forgotten that.
+    pub fn is_late_retry(&self) -> bool {
+        self.is_rejection(&Rejected::AttemptTooOld)
+            || self.is_rejection(&Rejected::RequestForgotten { request: 0, highest: 0 })
+    }
+
     /// Whether a read has not failed, but waits.
     pub fn is_not_yet(&self) -> bool {
         self.is_rejection(&Rejected::NotYet)
@@ -480,7 +487,7 @@ impl Refusal {
             Rejected::AnswerNotKept { .. } | Rejected::OutcomeNotKept | Rejected::AnsweredByRead { .. } => {
                 AppliedStatus::Yes
             }
-            Rejected::AttemptTooOld => AppliedStatus::Unknown,
+            Rejected::AttemptTooOld | Rejected::RequestForgotten { .. } => AppliedStatus::Unknown,
             _ => AppliedStatus::No,
         };
         let code = Code::from_i32(rejection.code() as i32);

@@ -351,6 +351,7 @@ impl Client {
             self.last_request_id += 1;
             command.client_id = format!("client-{}", self.number);
             command.request_id = self.last_request_id;
+            command.tracks_client = true;
         }
         command
     }

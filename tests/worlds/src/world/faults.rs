@@ -1,11 +1,14 @@
 //! Begins and ends the fault of an episode.
 
+mod late_retry;
+
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use anyhow::Result;
 use nix::sys::signal::Signal;
 use telegraft_disk::Call;
 
+use self::late_retry::LateRetries;
 use super::{
     clients::Clients,
     hosts::{Hosts, disk},
@@ -94,6 +97,7 @@ impl Faults {
             Fault::Link => change(Weather { cut: [(victim, members[1]), (members[1], victim)].into(), delay_ms: 2 }),
             Fault::Mute => change(Weather { cut: outward.collect(), delay_ms: 2 }),
             Fault::Forget => {
+                let late_retries = LateRetries::make_first_attempts(&self.clients, many[0]).await;
                 let connection = self.clients.connect_plainly(victim).await;
                 change(Weather { cut: outward.map(|(a, b)| (b, a)).collect(), delay_ms: 0 });
                 connection.iter().for_each(|connection| self.clients.write_patiently(victim, connection));
@@ -101,6 +105,7 @@ impl Faults {
                 change(Weather { cut: both_ways, delay_ms: 0 });
                 hosts.wires.reset.notify_waiters();
                 self.clients.flood(many).await?;
+                late_retries.check(&self.stage, &self.clients).await?;
             }
             Fault::Slow => change(Weather { delay_ms: self.stage.pick(&[10, 50, 200]), ..Weather::default() }),
             Fault::Reset => hosts.wires.reset.notify_waiters(),

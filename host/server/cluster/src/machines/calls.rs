@@ -59,14 +59,22 @@ impl ResolvedMachine {
             body: Some(Body::Call(Call { method: call.method.clone(), payload: call.payload })),
             ..Command::default()
         };
-        match self.admit_and_submit(command, &call.method, deadline, connection_class).await {
-            Ok((index, payload)) => Ok(CallReply { payload, index, origin: self.origin.clone(), json: None }),
-            // Clients handle this like a write that has reached its `expires_index`.
-            Err(refusal) if refusal.is_rejection(&Rejected::AttemptTooOld) => {
-                Err(Refusal { cause: Cause::WriteExpired, ..refusal })
-            }
-            Err(refusal) => Err(refusal),
-        }
+        let command = self.guard_against_late_retries(command);
+        let (index, payload) = self.admit_and_submit(command, &call.method, deadline, connection_class).await?;
+        Ok(CallReply { payload, index, origin: self.origin.clone(), json: None })
+    }
+
+    /// Has the machine track the client of a write that has a session, and no guard of its own against a late retry.
+    #[must_use]
+    pub fn guard_against_late_retries(&self, command: Command) -> Command {
+        let has_own_guard = command.expires_index != 0 || command.first_attempt_ms != 0;
+        // The session of a route's write is the host's, whose retries expire.
+        let is_of_route = command.caller.as_ref().is_some_and(|caller| caller.route.is_some());
+        let tracks_client = !command.client_id.is_empty()
+            && !has_own_guard
+            && !is_of_route
+            && self.host.directory.current().supports(ClusterFeature::TrackedClients);
+        Command { tracks_client, ..command }
     }
 
     /// Has a client's command applied if the machine's queue has room, and records it as a call of `method`.

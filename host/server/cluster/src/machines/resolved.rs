@@ -69,7 +69,11 @@ impl ResolvedMachine {
         if self.awaits_copies {
             Box::pin(self.until_copied(deadline)).await?;
         }
-        self.writes.submit(Command { epoch: self.epoch, turn: self.turn, ..command }, deadline).await
+        match self.writes.submit(Command { epoch: self.epoch, turn: self.turn, ..command }, deadline).await {
+            // Clients handle this like a write that has reached its `expires_index`.
+            Err(refusal) if refusal.is_late_retry() => Err(Refusal { cause: Cause::WriteExpired, ..refusal }),
+            answer => answer,
+        }
     }
 
     /// Checks that everything which was read of the machine so far was read while it had its name.

@@ -55,7 +55,7 @@ pub async fn change(
     let caller = requester.who.authorize_call(requester.host, Permission::Repair, &name)?;
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));
     let command = Command { client_id, request_id, expires_index, caller, body, ..Command::default() };
-    let write = submit(machine, command, requester.deadline());
+    let write = submit(machine, machine.guard_against_late_retries(command), requester.deadline());
     let result = requester.always_audited("sql.write", &name, &detail, write).await.map_err(with_table_missing)?;
     Ok(ChangedRows { changed: result.changed, index: result.index })
 }

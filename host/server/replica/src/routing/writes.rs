@@ -405,6 +405,12 @@ impl WriteRouter {
             WriteOutcome::Applied { outcome: Err(rejection), .. } if rejection.cause == RejectionCause::Sealed => {
                 AttemptOutcome::Answered(Err(Refusal::sealed()))
             }
+            // No session records this refusal, so unlike a rejection it says nothing about the write's other attempts.
+            WriteOutcome::Applied { outcome: Err(rejection), .. }
+                if matches!(rejection.cause, RejectionCause::TooManyClients { .. }) =>
+            {
+                AttemptOutcome::Answered(Err(Refusal::new(Cause::QuotaUsed, rejection.message())))
+            }
             WriteOutcome::Applied { index, outcome } => {
                 AttemptOutcome::Answered(outcome.map(|reply| (index, reply)).map_err(|rejection| {
                     // The refusal carries the index, so that the client's next read can see what made the machine

@@ -52,11 +52,11 @@ pub struct Raw {
 /// The session of a write, so that a retried request is applied once.
 #[derive(Args, Debug)]
 pub struct Session {
-    /// Session name: with it and --request-id, a retried request is applied once and gets the
-    /// original reply
+    /// Session name: with it and --request-id, a request that is retried within a day is applied
+    /// once
     #[arg(long, value_name = "NAME", requires = "request_id", value_parser = client_id)]
     client_id: Option<String>,
-    /// Number of the request, unique within the session
+    /// Number of the request, higher than those of the session's earlier requests
     #[arg(long, value_name = "N", requires = "client_id", value_parser = clap::value_parser!(u64).range(1..))]
     request_id: Option<u64>,
 }
@@ -65,7 +65,8 @@ pub struct Session {
 #[derive(Args, Debug)]
 pub struct Freshness {
     /// local (immediate, may be stale), at-least:INDEX (waits for that log index) or linearizable
-    /// (reflects every write that was acknowledged before, by any host)
+    /// (reflects every write that was acknowledged before, by any host). The default is linearizable for `sql` and
+    /// `export`, and local for a module's reads
     #[arg(long, value_name = "LEVEL")]
     consistency: Option<ConsistencyLevel>,
 }
@@ -117,12 +118,11 @@ impl Session {
     fn operation(&self, method: &str) -> Operation {
         let advice = match self.client_id {
             Some(_) => {
-                "repeat it with the same --client-id and --request-id, which does not apply it twice within the machine's next \
-                 65,536 entries. If there may have been more, read the data first"
+                "repeat it within a day with the same --client-id and --request-id, which does not apply it twice"
             }
             None => {
                 "read the data before you repeat it, or it may be applied twice. A write that has had --client-id and \
-                 --request-id from its first attempt on can be repeated for a while"
+                 --request-id from its first attempt on can be repeated for a day"
             }
         };
         Operation::with_own_advice(method, advice)
@@ -408,6 +408,11 @@ async fn write(target: &Target, call: &PreparedCall, session: &Session) -> Resul
     let operation = session.operation(name);
     let reply = operation.wait(client.write_bytes(name, payload.clone(), session.id())).await;
     reply.map_err(|error| {
+        let operation = if error.reason == "WRITE_EXPIRED" {
+            Operation::with_own_advice(name, "read the data to find out whether the write was applied")
+        } else {
+            operation
+        };
         let status = to_status(error);
         with_module_details(operation.failure(&status).with_entry(&connection.machine), &status, method.as_ref())
     })
