@@ -138,7 +138,7 @@ impl Timeline {
             // After a rollback, the calls that are pending again are not followed. They were pending again in the
             // cluster too, whatever their receivers have settled, so they are no disagreement.
             CallChange::Replaced => self.streams.clone().into_keys().for_each(|id| self.remove_pending(id)),
-            CallChange::RetryRequested(..) | CallChange::Released => {}
+            CallChange::AttemptBegun { .. } | CallChange::RetryRequested(..) | CallChange::Released => {}
         }
     }
 

@@ -172,6 +172,10 @@ impl Core {
     pub(super) fn end_calls(&mut self, batch: &mut Batch, end: &EndCalls) -> Result<Bytes, CallAbort> {
         let mut failures = Vec::new();
         for ended_call in &end.calls {
+            if ended_call.begun_attempt != 0 {
+                self.record_attempt(batch, ended_call)?;
+                continue;
+            }
             let Some(result) = self.resolve_ended_call(batch.state(), ended_call)? else { continue };
             match &result.outcome {
                 // A part counts only in an entry of its own.
@@ -193,6 +197,18 @@ impl Core {
             tracing::warn!(target: "telegraft::guest", index, count, destination, why, "calls without a handler have failed");
         }
         Ok(Bytes::new())
+    }
+
+    /// Records that a sender begins an attempt, unless the call has ended, or another sender has had that attempt.
+    fn record_attempt(&mut self, batch: &mut Batch, begun: &EndedCall) -> Result<(), MachineFault> {
+        let id = CallResult::decode(begun.result.clone()).map_or(0, |result| result.id);
+        let number = begun.begun_attempt;
+        let call = batch.state().calls.read_without_body(self.conn()?, id)?;
+        let Some(call) = call.filter(|call| call.begun_attempts < number) else { return Ok(()) };
+        let grown = Calls::change(self.conn()?, call, |call| call.begun_attempts = number)?;
+        batch.grow_data(grown);
+        self.announce_call(batch, CallChange::AttemptBegun { id, number, sender_index: begun.sender_index });
+        Ok(())
     }
 
     /// Joins a result that a leader has proposed with its pending call. `None` if the result must be ignored: it is

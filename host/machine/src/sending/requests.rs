@@ -3,16 +3,21 @@
 //! Each call has its own pauses. But while a server cannot be connected to, only a few calls a second try it, and the
 //! others that are due share their failures. So any number of calls of a dead server costs next to nothing, and each
 //! ends when its own policy says.
+//!
+//! If a call's attempts are limited, each is *recorded* in the log before it is sent, so that the next leader knows how
+//! many are left. The attempt counts as in flight from the proposal of its record on. So a leader that fails uses up
+//! attempts only of the calls that it was about to send.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
 };
 
 use bytes::Bytes;
+use prost::Message as _;
 use telegraft_proto::{
-    internal::CallAttempts,
-    v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingRequest, call_result::Outcome},
+    internal::{CallAttempts, EndedCall},
+    v1::{CallResult, HttpHeader, HttpResponse, OutgoingCall, OutgoingRequest, call_result::Outcome},
 };
 use telegraft_raft::Index;
 
@@ -50,6 +55,8 @@ struct PendingRequest {
     has_handler: bool,
     body_bytes: u64,
     retries: RetryState,
+    /// The number of the newest attempt that the log has recorded for this sender, or 0.
+    recorded_attempt: u32,
     failure: Option<Arc<str>>,
     due_us: u64,
 }
@@ -91,6 +98,11 @@ impl PendingRequest {
             .headers
             .extend(is_repeated.then(|| HttpHeader { name: REPEATED_HEADER.to_owned(), value: "true".to_owned() }));
         Outcome::Response(response)
+    }
+
+    /// The number of the next attempt, if the log has to record it first.
+    fn unrecorded_attempt(&self) -> Option<u32> {
+        self.retries.next_limited_attempt().filter(|number| *number > self.recorded_attempt)
     }
 
     fn expired_outcome(&self) -> Outcome {
@@ -162,6 +174,13 @@ pub(super) struct Requests {
     destinations: BTreeMap<Arc<str>, Destination>,
     /// The destinations of the attempts that are under way, by their calls, which may have ended meanwhile.
     in_flight: BTreeMap<u64, Arc<str>>,
+    /// Of those attempts, the numbers of the ones whose records are not applied yet, by their calls.
+    awaited_records: BTreeMap<u64, u32>,
+    /// The calls whose records are applied, and whose attempts the driver has yet to take.
+    recorded: VecDeque<(Slot, Arc<str>)>,
+    /// Whether all replicas know records of attempts.
+    pub records_attempts: bool,
+    sender_index: Index,
     turns: ReadyQueue,
     open_responses: OpenResponses,
 }
@@ -173,6 +192,10 @@ impl Requests {
             calls: BTreeMap::new(),
             destinations: BTreeMap::new(),
             in_flight: BTreeMap::new(),
+            awaited_records: BTreeMap::new(),
+            recorded: VecDeque::new(),
+            records_attempts: true,
+            sender_index,
             turns: ReadyQueue::default(),
             open_responses: OpenResponses::new(sender_index),
         }
@@ -183,12 +206,17 @@ impl Requests {
         let name = call.destination();
         let name =
             self.destinations.get_key_value(&*name).map_or_else(|| name.as_str().into(), |(known, _)| known.clone());
+        let mut retries = RetryState::of_call(request, call.time_us, is_foreign);
+        if call.begun_attempts > 0 {
+            retries.count_foreign_attempts(call.begun_attempts);
+        }
         let waiting = PendingRequest {
             destination: name.clone(),
             index: call.index,
             has_handler: !call.handler.is_empty(),
             body_bytes: call.body_bytes,
-            retries: RetryState::of_call(request, call.time_us, is_foreign),
+            retries,
+            recorded_attempt: 0,
             failure: None,
             due_us: now_us,
         };
@@ -205,10 +233,46 @@ impl Requests {
     pub fn remove(&mut self, id: u64, now_us: u64) {
         let Some(waiting) = self.calls.remove(&id) else { return };
         self.open_responses.close(id);
+        if self.awaited_records.remove(&id).is_some() {
+            self.withdraw_attempt(id);
+        }
         if let Some(destination) = self.destinations.get_mut(&waiting.destination) {
             destination.due.remove(&(waiting.due_us, id));
         }
         self.reschedule(&waiting.destination, now_us);
+    }
+
+    /// Takes the news that the log has recorded an attempt, for the sender with `sender_index`.
+    pub fn observe_record(&mut self, id: u64, number: u32, sender_index: Index, now_us: u64) {
+        let Some(waiting) = self.calls.get_mut(&id) else { return };
+        let is_own = sender_index == self.sender_index;
+        if is_own {
+            waiting.recorded_attempt = number;
+        } else {
+            waiting.retries.count_foreign_attempts(number);
+        }
+        if self.awaited_records.get(&id).is_none_or(|awaited| *awaited > number) {
+            return;
+        }
+        self.awaited_records.remove(&id);
+        let name = waiting.destination.clone();
+        if is_own {
+            self.recorded.push_back((Slot { id, index: waiting.index, call: None }, name));
+            return;
+        }
+        // An earlier sender's record has come late, and has taken the awaited number.
+        if let Some(destination) = self.destinations.get_mut(&name) {
+            destination.due.insert((waiting.due_us, id));
+        }
+        self.withdraw_attempt(id);
+        self.reschedule(&name, now_us);
+    }
+
+    /// Frees the place of an attempt that was in flight only for its record.
+    fn withdraw_attempt(&mut self, id: u64) {
+        if let Some(destination) = self.in_flight.remove(&id).and_then(|name| self.destinations.get_mut(&name)) {
+            destination.in_flight -= 1;
+        }
     }
 
     /// Makes waiting calls due now. `id` selects one call, or all if it is 0. `destination_name` selects the calls of
@@ -229,15 +293,23 @@ impl Requests {
         names.iter().for_each(|name| self.reschedule(name, now_us));
     }
 
-    /// When a destination may be ready; `None` if none will be, or too many requests are in flight.
+    /// When there may be a request to send; `None` if only a change or the end of an attempt can bring one.
     pub fn next_us(&self) -> Option<u64> {
+        if self.recorded.is_empty() { self.next_turn_us() } else { Some(0) }
+    }
+
+    /// When a destination may be ready; `None` if none will be, or too many requests are in flight.
+    fn next_turn_us(&self) -> Option<u64> {
         if self.in_flight.len() < IN_FLIGHT_MAX { self.turns.next_us() } else { None }
     }
 
     /// Begins an attempt of the next call, and returns its destination too. Calls that end without one go to `results`.
     pub fn next_request(&mut self, results: &mut ResultQueue, now_us: u64) -> Option<(Slot, Arc<str>)> {
+        if let Some(recorded) = self.recorded.pop_front() {
+            return Some(recorded);
+        }
         for _ in 0..STEPS_MAX {
-            self.next_us()?;
+            self.next_turn_us()?;
             let name = self.turns.pop(now_us)?;
             let slot = self.start_or_fail_next(&name, results, now_us);
             self.reschedule(&name, now_us);
@@ -249,19 +321,29 @@ impl Requests {
     }
 
     /// Deals with a destination's earliest call. Returns its slot if an attempt is to be made. Returns `None` if the
-    /// call has expired, or has shared the failure of a server that is down.
+    /// call has no time or attempt left, has shared the failure of a server that is down, or waits for its record.
     fn start_or_fail_next(&mut self, name: &Arc<str>, results: &mut ResultQueue, now_us: u64) -> Option<Slot> {
         let destination = self.destinations.get_mut(name)?;
         let (due_us, id) = destination.due.pop_first()?;
         let waiting = self.calls.get_mut(&id)?;
         let outcome = if now_us > waiting.retries.give_up_us {
             Some(waiting.expired_outcome())
+        } else if !waiting.retries.has_attempts() {
+            let why = "an earlier leader has begun the last attempt, and its outcome is unknown";
+            Some(FailureCode::Unavailable.failure(why, waiting.retries.may_have_arrived))
         } else if let Some(why) = destination.shared_failure(due_us) {
             waiting.record_attempt(Attempt::NotConnected(why.as_ref().to_owned()), now_us)
         } else {
             destination.in_flight += 1;
             destination.tried_us = now_us;
             self.in_flight.insert(id, name.clone());
+            if self.records_attempts
+                && let Some(number) = waiting.unrecorded_attempt()
+            {
+                self.awaited_records.insert(id, number);
+                results.push(attempt_record(id, number, self.sender_index), false);
+                return None;
+            }
             return Some(Slot { id, index: waiting.index, call: None });
         };
         self.conclude(id, outcome, results);
@@ -332,4 +414,10 @@ impl Requests {
         let due_us = if in_flight { 0 } else { waiting.due_us };
         Some(CallAttempts { id, failures: waiting.retries.failures, failure, due_us, in_flight })
     }
+}
+
+/// The part of an entry that records an attempt.
+fn attempt_record(id: u64, number: u32, sender_index: Index) -> EndedCall {
+    let result = CallResult { id, ..CallResult::default() }.encode_to_vec().into();
+    EndedCall { result, sender_index, begun_attempt: number, ..EndedCall::default() }
 }

@@ -110,10 +110,26 @@ impl RetryState {
         };
         let due_us = now_us.saturating_add(self.pauses.after_us(self.failures, retry_after_us));
         self.failures = self.failures.saturating_add(1);
+        (self.has_attempts() && due_us <= self.give_up_us).then_some(due_us)
+    }
+
+    /// Whether the limit allows another attempt.
+    pub(super) fn has_attempts(&self) -> bool {
+        self.next_limited_attempt().is_none_or(|number| number <= self.attempts_max)
+    }
+
+    /// The number with which the next attempt counts toward the limit, from 1; `None` if there is no limit.
+    pub(super) fn next_limited_attempt(&self) -> Option<u32> {
         // If the host's own repetition has caused the conflicts, they use up none of the module's attempts.
         let uncounted = if self.may_be_running { self.conflicts } else { 0 };
-        let has_attempts = self.attempts_max == 0 || self.failures.saturating_sub(uncounted) < self.attempts_max;
-        (has_attempts && due_us <= self.give_up_us).then_some(due_us)
+        (self.attempts_max != 0).then(|| self.failures.saturating_sub(uncounted).saturating_add(1))
+    }
+
+    /// Counts the attempts up to this number as failed, because another sender has begun them.
+    pub(super) fn count_foreign_attempts(&mut self, number: u32) {
+        self.failures = self.failures.max(number.saturating_add(self.conflicts));
+        self.may_have_arrived = true;
+        self.may_be_running = true;
     }
 
     /// Whether a response with this status is always followed by another attempt.

@@ -114,6 +114,9 @@ impl Sender {
                 self.requests.remove(id, now_us);
                 self.lanes.remove(id, now_us);
             }
+            CallChange::AttemptBegun { id, number, sender_index } => {
+                self.requests.observe_record(id, number, sender_index, now_us);
+            }
             CallChange::Routed(stream, route) => self.lanes.set_route(stream, route, now_us),
             CallChange::RetryRequested(id, destination) => {
                 self.requests.retry_now(id, &destination, now_us);
@@ -132,6 +135,12 @@ impl Sender {
     /// While it is paused, it sends nothing, and only has results proposed.
     pub fn pause(&mut self, is_paused: bool) {
         self.is_paused = is_paused;
+    }
+
+    /// Sets whether limited attempts are recorded in the log, as they are by default. Hosts before feature level 14
+    /// would halt at such a record.
+    pub fn set_records_attempts(&mut self, records_attempts: bool) {
+        self.requests.records_attempts = records_attempts;
     }
 
     fn may_send(&self) -> bool {
@@ -158,7 +167,10 @@ impl Sender {
             shipment.slots.iter_mut().for_each(fill_from_cache);
             return Some(Task::Ship(shipment));
         }
-        let (mut slot, destination) = self.requests.next_request(&mut self.results, now_us)?;
+        let Some((mut slot, destination)) = self.requests.next_request(&mut self.results, now_us) else {
+            // That may have queued the records of attempts.
+            return self.results.take(now_us).map(Task::Propose);
+        };
         fill_from_cache(&mut slot);
         Some(Task::Request(slot, destination))
     }

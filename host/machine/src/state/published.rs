@@ -44,12 +44,20 @@ pub enum CallChange {
     Made(Arc<OutgoingCall>),
     /// The call with this number is no longer pending.
     Ended(u64),
+    /// A sender is about to make an attempt of a request whose attempts are limited.
+    AttemptBegun {
+        /// The call's number.
+        id: u64,
+        /// The attempt's number, from 1.
+        number: u32,
+        /// The first index of that sender's own calls.
+        sender_index: Index,
+    },
     /// This stream has another route.
     Routed(u64, Route),
     /// An operator has asked to retry one pending call, or all with 0, of one destination or of all.
     RetryRequested(u64, String),
-    /// An operator has asked to retry pending calls now. The number selects one call, or all if it is 0; the text
-    /// selects a destination, or all if it is empty.
+    /// An operator has released the machine, so that it may send its calls.
     Released,
     /// A rollback or a snapshot has replaced all calls.
     Replaced,

@@ -249,7 +249,7 @@ fn a_snapshot_that_a_new_leader_has_read_does_not_make_later_calls_of_others_its
     leader.run(&mut rig, |_| Attempt::NotConnected("down".to_owned()));
     assert!(rig.results().pop().unwrap().may_have_arrived);
 
-    former.batch([end(1), end(1), end(1)]);
+    former.batch(vec![end(1); 4]);
     rig.restore(&former.take()).unwrap();
     let (index, change) = leader.changes.try_iter().flatten().last().unwrap();
     assert!(!leader.sender.observe(index, change, SECOND_US), "it has not read this one");
@@ -262,9 +262,10 @@ fn the_calls_of_a_dead_server_share_a_few_attempts_and_end_by_their_own_policy()
     rig.one(request(HttpCall { repeats: 1_999, attempts: 3, without_callback: true, ..HttpCall::default() })).unwrap();
     let first = rig.next();
     let attempts = leader.run(&mut rig, |_| Attempt::NotConnected("down".to_owned()));
-    assert!(attempts.len() < 20 && attempts.last() < Some(&5_000), "{attempts:?}");
+    // The first 64 begin together, before anything is known of the server.
+    assert!(attempts.len() < 64 + 10 && attempts.last() < Some(&5_000), "{attempts:?}");
     assert_eq!(rig.reader.call_totals().pending, 0);
-    assert!(rig.next() - first < 20, "many calls end in one entry");
+    assert!(rig.next() - first < 30, "many calls end in one entry");
 }
 
 #[test]
@@ -306,4 +307,71 @@ fn a_new_leader_has_few_requests_in_flight_while_responses_may_be_large() {
         slots.len()
     };
     assert_eq!([1_000_000, 1_000_000, 10, 10].map(&mut wave), [8, 8, 8, 64]);
+}
+
+impl Leader {
+    /// The entries that the sender proposes next. It must not want to send anything before that.
+    fn next_proposal(&mut self) -> Vec<Body> {
+        self.observe(SECOND_US);
+        match self.sender.next_task(SECOND_US) {
+            Some(Task::Propose(entries)) => {
+                self.sender.finish_proposal(Vec::new(), SECOND_US);
+                entries.into_iter().map(Body::EndCalls).collect()
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn sends_a_request(&mut self) -> bool {
+        self.observe(SECOND_US);
+        matches!(self.sender.next_task(SECOND_US), Some(Task::Request(..)))
+    }
+}
+
+#[test]
+fn a_limit_on_attempts_holds_across_leaders_that_fail_while_they_send() {
+    for attempts in [1, 3] {
+        let mut rig = Rig::teller(false);
+        rig.one(request(HttpCall { attempts, ..HttpCall::default() })).unwrap();
+        for _ in 0..attempts {
+            let mut leader = Leader::new(&mut rig, SECOND_US);
+            let record = leader.next_proposal();
+            assert!(!leader.sends_a_request(), "the attempt is not recorded yet");
+            rig.batch(record);
+            assert!(leader.sends_a_request());
+            drop(leader);
+            rig = rig.reopen();
+        }
+        Leader::new(&mut rig, SECOND_US).run(&mut rig, |_| panic!("one attempt too many"));
+        let last = rig.results().pop().unwrap();
+        assert_eq!((last.code, last.may_have_arrived), (14, true));
+    }
+}
+
+#[test]
+fn an_attempt_belongs_to_the_leader_whose_record_comes_first() {
+    let mut rig = Rig::teller(false);
+    rig.one(request(HttpCall { attempts: 2, ..HttpCall::default() })).unwrap();
+    let late_record = Leader::new(&mut rig, SECOND_US).next_proposal();
+    rig.one(teller("Switch", &Switches::default())).unwrap();
+    let mut leader = Leader::new(&mut rig, SECOND_US);
+    let own_record = leader.next_proposal();
+    rig.batch(late_record.into_iter().chain(own_record));
+    assert_eq!(leader.run(&mut rig, |_| Attempt::Responded(response(503), 0)).len(), 1);
+    assert_eq!(rig.results().pop().unwrap().status, 503);
+}
+
+#[test]
+fn calls_that_are_canceled_before_their_records_leave_room_for_others_and_no_data() {
+    let mut rig = Rig::teller(false);
+    let empty_bytes = rig.data_bytes();
+    let mut leader = Leader::new(&mut rig, SECOND_US);
+    let limited = |repeats| request(HttpCall { repeats, attempts: 1, without_callback: true, ..HttpCall::default() });
+    rig.one(limited(99)).unwrap();
+    let records = leader.next_proposal();
+    rig.one(Body::AmendCalls(AmendCalls { cancel: true, ..AmendCalls::default() })).unwrap();
+    rig.batch(records);
+    rig.one(limited(0)).unwrap();
+    assert_eq!(leader.run(&mut rig, |_| Attempt::Responded(response(200), 0)).len(), 1);
+    assert_eq!(rig.data_bytes(), empty_bytes);
 }

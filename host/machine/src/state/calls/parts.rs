@@ -3,13 +3,11 @@
 //! A pending call stores the position after the last part that its handler has had. A leader may propose a part twice,
 //! and a former leader's part may come late, so that position alone decides which parts count.
 
-use prost::Message as _;
-use rusqlite::{Connection, params};
+use rusqlite::Connection;
 use telegraft_ports::MachineFault;
 use telegraft_proto::v1::{OutgoingCall, ResponsePosition, outgoing_call::Target};
 
-use super::{Calls, pending::logical_bytes};
-use crate::state::schema::host_sql;
+use super::Calls;
 
 /// The header by which a module asks for the response in parts. It is not sent.
 pub const PARTS_HEADER: &str = "telegraft-parts";
@@ -39,15 +37,9 @@ impl Calls {
     /// Stores where the response of a pending call continues. `call` is without its body.
     pub(crate) fn set_next_part(
         conn: &Connection,
-        mut call: OutgoingCall,
+        call: OutgoingCall,
         position: ResponsePosition,
     ) -> Result<i64, MachineFault> {
-        let bytes_before = logical_bytes(&call);
-        call.next_part = Some(position);
-        host_sql("calls", || {
-            let mut update = conn.prepare_cached("UPDATE _telegraft_calls SET head = ?2 WHERE id = ?1")?;
-            update.execute(params![call.id.cast_signed(), call.encode_to_vec()])
-        })?;
-        Ok(logical_bytes(&call) - bytes_before)
+        Self::change(conn, call, |call| call.next_part = Some(position))
     }
 }

@@ -93,6 +93,21 @@ impl Calls {
         Ok(())
     }
 
+    /// Changes a pending call, which is without its body. Returns by how many logical bytes it has grown.
+    pub(crate) fn change(
+        conn: &Connection,
+        mut call: OutgoingCall,
+        change: impl FnOnce(&mut OutgoingCall),
+    ) -> Result<i64, MachineFault> {
+        let bytes_before = logical_bytes(&call);
+        change(&mut call);
+        host_sql("calls", || {
+            let mut update = conn.prepare_cached("UPDATE _telegraft_calls SET head = ?2 WHERE id = ?1")?;
+            update.execute(params![call.id.cast_signed(), call.encode_to_vec()])
+        })?;
+        Ok(logical_bytes(&call) - bytes_before)
+    }
+
     /// The pending call with this number, without its body; `None` if it is not pending.
     pub(crate) fn read_without_body(&self, conn: &Connection, id: u64) -> Result<Option<OutgoingCall>, MachineFault> {
         if self.totals.pending == 0 {

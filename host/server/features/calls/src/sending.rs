@@ -254,6 +254,7 @@ impl SenderTask {
                     sender.forget_bodies();
                 }
                 sender.pause(is_paused);
+                sender.set_records_attempts(host.directory.current().supports(ClusterFeature::RecordedAttempts));
                 running_tasks.extend(std::iter::from_fn(|| sender.next_task(now_us)).map(|task| self.carry_out(task)));
                 sender.next_us()
             };

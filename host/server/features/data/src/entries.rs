@@ -141,6 +141,15 @@ fn describe(body: &Body) -> (&'static str, String) {
         Body::ChangeAlarms(change) => ("alarm-change", change.name.clone()),
         Body::Delivery(Delivery { id, call: Some(_), .. }) => ("write", format!("call {id} of its machine")),
         Body::Delivery(Delivery { id, call: None, .. }) => ("recall", format!("of call {id} of another machine")),
+        Body::EndCalls(EndCalls { calls }) if calls.iter().all(|one| one.begun_attempt != 0) => (
+            "attempt",
+            match calls.as_slice() {
+                [only] => CallResult::decode(only.result.clone())
+                    .map(|result| format!("{} of call {}", only.begun_attempt, result.id))
+                    .unwrap_or_default(),
+                several => format!("of {} calls", several.len()),
+            },
+        ),
         Body::EndCalls(EndCalls { calls }) => (
             "result",
             match calls.as_slice() {
