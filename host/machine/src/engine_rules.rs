@@ -46,6 +46,7 @@ impl EngineRules {
             has_first_text_rules: false,
             has_file_list: true,
             limits_rows_with_computed_keys: true,
+            indexes_only_short_values: true,
         },
         can_send_state: true,
     };

@@ -17,8 +17,8 @@
 //!
 //! # Logical bytes
 //!
-//! A row counts 8 bytes, a null 1, a number 8, and a text or blob its length. Indexes and SQLite's own overhead are not
-//! counted.
+//! A row counts 8 bytes, a null 1, a number 8, and a text or blob its length. The hook cannot read a virtual column,
+//! which therefore counts as a null. Indexes and SQLite's own overhead are not counted.
 
 use std::{
     collections::BTreeMap,
@@ -112,7 +112,7 @@ struct Recorder {
     entry: EntryEffects,
 }
 
-/// State that lives as long as an entry. Dropped if the entry is undone or begins again.
+/// State that lives as long as an entry. Dropped if the entry is undone.
 #[derive(Debug, Default)]
 struct EntryEffects {
     /// Row changes, encoded.
@@ -121,7 +121,7 @@ struct EntryEffects {
     overflow: Option<Box<blake3::Hasher>>,
     /// Logical bytes by which the entry has made the data larger.
     growth_bytes: i64,
-    /// Maximum of `grown`.
+    /// Maximum of `growth_bytes`.
     growth_bytes_max: i64,
     /// Whether the entry has changed the schema.
     has_ddl: bool,
@@ -172,8 +172,8 @@ impl Effects {
         });
     }
 
-    /// Replaces all that lives as long as an entry. `outgrown` is kept outside the recorder, so that it can be read
-    /// without the lock.
+    /// Replaces all that lives as long as an entry. `exceeds_data_limit` is kept outside the recorder, so that it can
+    /// be read without the lock.
     fn replace_entry(&self, new: impl FnOnce(&mut EntryEffects) -> EntryEffects) {
         self.exceeds_data_limit.store(false, Relaxed);
         let entry = &mut self.recorder().entry;
@@ -225,8 +225,8 @@ impl Effects {
         (!of_guest.is_empty() || !rows.is_empty() || !unlisted.is_empty()).then(|| std::mem::take(&mut entry.outputs))
     }
 
-    /// Removes the changes of a failed statement from the list of watched rows. Unless the statement `is_undone` for
-    /// certain, some of those changes may have stayed, so their tables count as changed in a way that is not listed.
+    /// Removes the changes of a failed statement from the list of watched rows. Unless the statement `is_undone`,
+    /// those changes have stayed, so their tables count as changed in a way that is not listed.
     pub(crate) fn unlist(&self, before: &EffectsSavepoint, is_undone: bool) {
         let entry = &mut self.recorder().entry;
         if is_undone {
@@ -593,6 +593,24 @@ fn column_count(case: &PreUpdateCase) -> i32 {
 /// Bytes that are read for one step.
 const BYTES_PER_STEP: i64 = 512;
 
+/// The quoted names of a table's stored columns, and the number of its virtual ones.
+fn columns_of(conn: &Connection, table: &str) -> rusqlite::Result<(Vec<String>, i64)> {
+    let mut statement =
+        conn.prepare("SELECT name, hidden = 2 FROM pragma_table_xinfo(?1) WHERE hidden <> 1 /* _telegraft_ */")?;
+    let mut rows = statement.query([table])?;
+    let mut stored_names = Vec::new();
+    let mut virtual_count = 0;
+    while let Some(row) = rows.next()? {
+        let is_virtual: bool = row.get(1)?;
+        if is_virtual {
+            virtual_count += 1;
+        } else {
+            stored_names.push(quote(&row.get::<_, String>(0)?));
+        }
+    }
+    Ok((stored_names, virtual_count))
+}
+
 /// Measures a guest's table. Stops at a cost of `steps_max`; then the result is incomplete.
 pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusqlite::Result<TableSize> {
     let is_table: bool = conn
@@ -604,14 +622,8 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
     if !is_table {
         return Ok(size);
     }
-    // Leaves out virtual columns, which are not stored.
-    let names: Vec<String> = {
-        let mut statement =
-            conn.prepare("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden NOT IN (1, 2) /* _telegraft_ */")?;
-        let names = statement.query_map([table], |row| row.get::<_, String>(0))?;
-        names.map(|name| name.map(|name| quote(&name))).collect::<Result<_, _>>()?
-    };
-    let names = names.join(", ");
+    let (stored_names, virtual_count) = columns_of(conn, table)?;
+    let names = stored_names.join(", ");
     let mut statement = conn.prepare(&format!("SELECT {names} FROM main.{} /* _telegraft_ */", quote(table)))?;
     let columns = statement.column_count();
     let mut rows = statement.query([])?;
@@ -621,7 +633,7 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
         let row = match rows.next() {
             Ok(Some(row)) => row,
             Ok(None) => {
-                size.bytes = Some(bytes);
+                size.bytes = Some(bytes.saturating_add(count.saturating_mul(virtual_count)));
                 return Ok(size);
             }
             Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => return Ok(size),

@@ -48,8 +48,8 @@ const INNER_BYTES_FREE: i64 = 4 << 20;
 /// The frames of one run of a statement.
 pub(crate) struct Frames<'m> {
     count: RefCell<FrameCount>,
-    /// Is told the VM steps that each probe adds, so that the guest does not pay for them.
-    add_host_steps: &'m dyn Fn(i64),
+    /// Is called at each probe, with the instruction that follows.
+    on_probe: &'m dyn Fn(Vdbe<'_>, Instruction<'_>),
 }
 
 struct FrameCount {
@@ -75,7 +75,7 @@ impl<'m> Frames<'m> {
         reach: i32,
         reserved_bytes: i64,
         measurement: Option<Measurement>,
-        add_host_steps: &'m dyn Fn(i64),
+        on_probe: &'m dyn Fn(Vdbe<'_>, Instruction<'_>),
     ) -> Self {
         let mut count = FrameCount {
             reach,
@@ -88,7 +88,7 @@ impl<'m> Frames<'m> {
             counted_bytes: 0,
         };
         count.counted_bytes = count.lower_bytes();
-        Self { count: RefCell::new(count), add_host_steps }
+        Self { count: RefCell::new(count), on_probe }
     }
 
     /// The bytes that count now. The budget must begin with them.
@@ -167,7 +167,7 @@ impl FrameCount {
             self.inner_bytes = self.inner_bytes.max(estimate());
             return;
         } else if frame == self.own_frame {
-            // The statement's own program begins only once, so this is a probe that `probes::reported_load` has not
+            // The statement's own program begins only once, so this is a probe that `on_trace` has not
             // recognized. The measurement would take it for a subprogram, and look for a caller that does not exist. It
             // has also missed a load, so only the estimate counts from here on.
             self.measurement = None;
@@ -201,9 +201,11 @@ unsafe extern "C" fn on_trace(_event: c_uint, frames: *mut c_void, statement: *m
         let frames = &*frames.cast::<Frames<'_>>();
         let vdbe = Vdbe::new(statement.cast());
         let mut count = frames.count.borrow_mut();
-        if let Some(load) = probes::reported_load(vdbe, text) {
-            (frames.add_host_steps)(probes::STEPS_PER_PROBE);
-            count.load(vdbe, load);
+        if let Some(instruction) = probes::announced_instruction(vdbe, text) {
+            (frames.on_probe)(vdbe, instruction);
+            if probes::is_load(instruction) {
+                count.load(vdbe, instruction);
+            }
         } else {
             count.begin(statement.cast());
         }
@@ -232,7 +234,7 @@ mod tests {
         let measurement = read_compiled(conn, sql, |program| {
             Measurement::by_probes(program, estimate, REACH_MIN, STATEMENT_BYTES_MAX)
         });
-        let frames = Frames::new(REACH_MIN, estimate.bytes(REACH_MIN), measurement, &|_| ());
+        let frames = Frames::new(REACH_MIN, estimate.bytes(REACH_MIN), measurement, &|_, _| ());
         let result: String = frames.traced(conn, || statement.query_row(["a"], |row| row.get(0))).unwrap();
         assert_eq!(result, "A");
         frames.count.into_inner().measurement.is_some()

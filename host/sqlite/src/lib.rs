@@ -119,7 +119,7 @@ pub use budget::{STATEMENT_BYTES_MAX, enable_memory_budgets};
 pub use compact::{CompactionOutcome, compact};
 pub use connection::{CallEnd, Database};
 pub use continuity::Continuity;
-pub use cost::{keys::KEY_BYTES_MAX, offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
+pub use cost::{offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD_ADVICE, SqlEnd, database_lost, fault, is_guest_error};
 pub use file_uses::FileUse;

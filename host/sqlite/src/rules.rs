@@ -3,6 +3,7 @@
 /// The rules by which a guest's statements are accepted and charged. Only the replay of an archive uses others than
 /// [`SqlRules::CURRENT`], because it must accept and reject what the archive's engine did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "they are independent rules")]
 pub struct SqlRules {
     /// How the memory of a write's statement is bounded.
     pub memory: MemoryRule,
@@ -13,6 +14,8 @@ pub struct SqlRules {
     /// Whether keys are judged by their row alone. A statement with a long value then cannot write to a table with an
     /// index on an expression, and a partial index limits the rows that it leaves out too.
     pub limits_rows_with_computed_keys: bool,
+    /// Whether CREATE INDEX is refused if it meets a value or a definition that is longer than a key.
+    pub indexes_only_short_values: bool,
 }
 
 /// How the [memory](crate::budget) of a write's statement is bounded.
@@ -35,5 +38,6 @@ impl SqlRules {
         has_first_text_rules: false,
         has_file_list: true,
         limits_rows_with_computed_keys: false,
+        indexes_only_short_values: false,
     };
 }

@@ -19,6 +19,9 @@ use rusqlite::{Connection, ffi};
 pub(crate) use crate::internals::op;
 use crate::internals::sys;
 
+/// An extended code for a violated constraint that SQLite does not use itself.
+const KEPT_CHANGES_CODE: c_int = ffi::SQLITE_CONSTRAINT | (0x7f << 8);
+
 /// A compiled statement that takes no step during `'s`. While a subprogram runs, it shows that subprogram's frame.
 #[derive(Clone, Copy)]
 pub(crate) struct Vdbe<'s> {
@@ -224,12 +227,22 @@ pub(crate) fn read_compiled<T>(conn: &Connection, sql: &str, read: impl FnOnce(P
 
 /// Gives a statement journal (<https://www.sqlite.org/tempfiles.html#statement_journal_files>) to the statement that
 /// was last compiled from `sql`. SQLite itself leaves it out where only a lack of resources or a long value can end a
-/// statement halfway, and then rolls back the whole transaction instead. Returns `None` if there is no such statement.
+/// statement halfway, and then rolls back the whole transaction instead. [`has_kept_changes`] tells the errors after
+/// which the journal is not used. Returns `None` if there is no such statement.
 pub(crate) fn require_statement_journal(conn: &Connection, sql: &str) -> Option<()> {
     let statement = find_compiled(conn, sql)?;
     // SAFETY: the statement exists, and does not run.
-    unsafe { sys::telegraft_require_statement_journal(statement.as_ptr().cast()) };
+    unsafe {
+        sys::telegraft_require_statement_journal(statement.as_ptr().cast());
+        sys::telegraft_set_code_of_kept_changes(statement.as_ptr().cast(), KEPT_CHANGES_CODE);
+    }
     Some(())
+}
+
+/// Whether a statement with a [journal](require_statement_journal) has kept its changes despite this error, because of
+/// the conflict clause FAIL. SQLite's counts of changes cannot tell: they leave out the rows of a trigger that fails.
+pub(crate) fn has_kept_changes(error: &rusqlite::Error) -> bool {
+    error.sqlite_extended_error_code() == Some(KEPT_CHANGES_CODE)
 }
 
 /// The statement that was last compiled from `sql`. rusqlite does not pass on a statement's address, so this searches

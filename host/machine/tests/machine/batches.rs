@@ -200,7 +200,7 @@ fn a_schema_that_must_be_loaded_again_costs_nothing() {
         ("exec", "CREATE TABLE u (x)", true),
         ("exec", "INSERT INTO t VALUES (1, 'again')", false),
         ("ddl", "SELECT 1", false),
-        // The long value makes the call begin again.
+        // The long value makes the statement begin again.
         ("exec", "UPDATE long SET v = v || 'x'", true),
         ("exec", "INSERT OR ROLLBACK INTO t VALUES (1, 'again')", false),
     ];

@@ -1,8 +1,9 @@
 //! Joins the writes of a commit to the write-ahead log (WAL). SQLite makes two system calls for each page, which take
 //! about four times as long as writing many pages at once, and the machine applies nothing meanwhile.
 //!
-//! SQLite writes a frame's page first, and then the header that lies before it. Gathering ends with the header of the commit's last frame. So the file has all bytes, and SQLite knows of each
-//! error, before it syncs the commit or shows it to readers.
+//! SQLite writes a frame's page first, and then the header that lies before it. Gathering ends with the header of the
+//! commit's last frame. So the file has all bytes, and SQLite knows of each error, before it syncs the commit or shows
+//! it to readers.
 //! (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
 
 use std::{cell::Cell, ffi::c_int};

@@ -4,7 +4,7 @@
 //! A statement whose reach ([`super::reach`]) is no larger cannot make a longer key, because SQLite bounds the record
 //! that contains the key. For a statement with a larger reach, the pre-update hook checks the keys of each row. Most
 //! keys follow from the row's columns. Those of a partial index, and of an index on an expression or on a virtual column,
-//! are [read from the statement](crate::vdbe::new_keys).
+//! are [read from the statement](crate::vdbe::new_keys), as are those that CREATE INDEX sorts.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Maximum length of a key, in bytes. One of the reaches. Decides results.
-pub const KEY_BYTES_MAX: i32 = 8 << 10;
+pub(crate) const KEY_BYTES_MAX: i32 = 8 << 10;
 const BYTES_MAX: usize = KEY_BYTES_MAX.unsigned_abs() as usize;
 
 /// Bytes of a key that are compared for one step. A search compares the key with about ten others. Decides results.
@@ -98,8 +98,8 @@ impl Keys {
             }
             tables.insert(name, table);
         }
-        let any_untold = tables.values().any(|table| !table.opaque_indexes.is_empty());
-        Ok(Keys { tables, has_opaque_indexes: any_untold })
+        let has_opaque_indexes = tables.values().any(|table| !table.opaque_indexes.is_empty());
+        Ok(Keys { tables, has_opaque_indexes })
     }
 
     /// Whether a row of this length may cost steps.
@@ -174,13 +174,16 @@ impl KeyCheck {
 impl Table {
     /// The first key that is too long, among those that do not follow from the row's columns.
     fn long_computed_key(&self, change: &RowChange, reader: &mut KeyReader) -> Option<NewKey> {
-        let partial_indexes = self.indexes.iter().filter(|index| index.is_partial).map(|index| &index.name);
-        let names = self.opaque_indexes.iter().chain(partial_indexes);
         // Most tables have none, and then the program need not be searched.
-        names.clone().next()?;
-        // The registers of the other indexes may have the key of a row that an upsert has only tried to insert.
-        reader.long_keys(change, BYTES_MAX).find(|key| names.clone().any(|name| *name == key.index))
+        let has_computed_keys = !self.opaque_indexes.is_empty() || self.indexes.iter().any(|index| index.is_partial);
+        if has_computed_keys { reader.find_long_key(change, BYTES_MAX) } else { None }
     }
+}
+
+/// Why an index cannot be created whose longest key has so many bytes; `None` if it can.
+pub(crate) fn refuse_new_index(key_bytes: usize) -> Option<String> {
+    (key_bytes > BYTES_MAX)
+        .then(|| format!("a key of the new index would have {key_bytes} bytes: a key has at most {BYTES_MAX}"))
 }
 
 /// The first key of a row in these indexes that is too long.

@@ -2,13 +2,14 @@
 
 use telegraft_ports::Cause;
 
-use super::context::StatementContext;
+use super::{context::StatementContext, prepare::StatementKind};
 use crate::{
     connection::UnspentSteps,
     cost::{compiling::ViewOrTrigger, keys::KEY_BYTES_MAX, pages},
     effects::{DigestSavepoint, TableSize, table_size},
     errors::{SqlEnd, end_call, fault},
     policy,
+    rules::SqlRules,
     stamp::RandomStream,
     table_events::TableOperation,
 };
@@ -26,7 +27,9 @@ pub(super) const QUOTED_BYTES: usize = 512;
 /// The state of a call before DDL, to which it returns if that DDL meets a value that is longer than its reach.
 ///
 /// A migration may need most of its steps for one statement, so the run that was undone costs nothing. That happens
-/// only a few times in a call, because all later DDL of the call begins with the longer reach.
+/// only a few times in a call, because all later DDL of the call begins with the longer reach. CREATE INDEX passes on no
+/// reach beyond that of a key, so that one index on long documents does not make a whole migration expensive. Its last
+/// run still costs about as much as its undone ones together.
 pub(super) struct DdlStart {
     unspent: UnspentSteps,
     digest: DigestSavepoint,
@@ -40,9 +43,10 @@ impl DdlStart {
         DdlStart { unspent, digest, random: context.policy.call.entry.random_stream() }
     }
 
-    pub(super) fn begin_again(self, context: &mut StatementContext<'_>, reach: i32) {
+    pub(super) fn begin_again(self, context: &mut StatementContext<'_>, kind: StatementKind, reach: i32) {
         context.call.restore_steps(self.unspent);
-        context.call.ddl_reach = reach;
+        let later_reach = if kind.makes_index { reach.min(KEY_BYTES_MAX) } else { reach };
+        context.call.ddl_reach = context.call.ddl_reach.max(later_reach);
         context.policy.effects().restore_digest(self.digest);
         context.policy.call.entry.restore_random_stream(self.random);
     }
@@ -122,10 +126,11 @@ pub(super) fn index_lookup_bytes(sql: &str) -> usize {
     2 * sql.len() + QUOTED_BYTES
 }
 
-/// Why CREATE INDEX cannot run within the reach that bounds its keys; `None` if it can.
-pub(super) fn refuse_index(definition_bytes: usize, sql: &str) -> Option<String> {
+/// Why CREATE INDEX cannot run; `None` if it can. SQLite reports that it is out of memory if its
+/// [search for the index](index_lookup_bytes) exceeds the reach.
+pub(super) fn refuse_index(rules: SqlRules, definition_bytes: usize, sql: &str) -> Option<String> {
     let fits = |bytes: usize| usize::try_from(KEY_BYTES_MAX).is_ok_and(|max| bytes <= max);
-    if !fits(definition_bytes) {
+    if rules.indexes_only_short_values && !fits(definition_bytes) {
         return Some(format!(
             "no index can be made while the schema has a definition of {definition_bytes} bytes: at most {KEY_BYTES_MAX}"
         ));

@@ -259,7 +259,7 @@ impl Database {
             NextStep::OverSteps => return Err(context.steps_exceeded()),
             NextStep::Repeat(longer) => {
                 if let Some(ddl_start) = ddl_start {
-                    ddl_start.begin_again(&mut context, longer);
+                    ddl_start.begin_again(&mut context, kind, longer);
                 }
                 return Ok(ControlFlow::Continue(longer));
             }

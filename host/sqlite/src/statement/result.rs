@@ -1,6 +1,6 @@
 //! Decides the result of a statement that has run.
 
-use rusqlite::{Error as SqlError, ErrorCode};
+use rusqlite::Error as SqlError;
 use telegraft_ports::Cause;
 
 use super::{
@@ -14,6 +14,7 @@ use crate::{
     cost::keys::KEY_BYTES_MAX,
     errors::{SqlEnd, end_call},
     value::StoreError,
+    vdbe::has_kept_changes,
 };
 
 /// The number of rows that the statement changed, or why its result does not count. `resized` are the tables that it
@@ -44,7 +45,9 @@ pub(super) fn decide_result(
     if let Some(error) = stepped.error {
         return Err(failure(context, kind, before, error));
     }
-    if let Some(resized) = resized {
+    if let Some(resized) = resized
+        && stepped.sink_result.is_ok()
+    {
         resized.account(context)?;
     }
     if context.policy.effects().exceeds_data_limit() {
@@ -63,23 +66,19 @@ pub(super) fn decide_result(
 /// Converts SQLite's error into the statement's result. If SQLite has rolled back the statement, also undoes the growth
 /// of the data.
 fn failure(context: &StatementContext<'_>, kind: StatementKind, before: &StateBeforeRun, error: SqlError) -> SqlEnd {
-    let may_have_kept_rows = kind.may_keep_rows && error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation);
+    let is_undone = !has_kept_changes(&error);
     let end = match classify(context, error) {
-        SqlEnd::Guest(StoreError::TooLarge(_)) if kind.makes_index => SqlEnd::Guest(StoreError::TooLarge(format!(
-            "a key of the index, or a value that it is made from, has more than {KEY_BYTES_MAX} bytes"
-        ))),
+        SqlEnd::Guest(StoreError::TooLarge(_)) if kind.makes_index && context.rules.indexes_only_short_values => {
+            let why =
+                format!("a key of the index, or a value that it is made from, has more than {KEY_BYTES_MAX} bytes");
+            SqlEnd::Guest(StoreError::TooLarge(why))
+        }
         end => end,
     };
-    // The hook does not see whether the conflict clause FAIL has kept rows, so SQLite's counts of changes must tell. If
-    // the total has not moved, none are kept. If only triggers have changed rows, this is unknown, and the larger size
-    // counts.
     let effects = context.policy.effects();
-    let is_undone = !may_have_kept_rows || context.conn.total_changes() == before.changes;
     effects.unlist(&before.effects, is_undone);
     if is_undone {
         effects.set_growth_bytes(before.growth_bytes);
-    } else if context.conn.changes() == 0 {
-        effects.set_growth_bytes(before.growth_bytes.max(effects.growth_bytes()));
     }
     end
 }

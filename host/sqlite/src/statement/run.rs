@@ -17,20 +17,21 @@ use super::{
     context::StatementContext,
     prepare::{PreparedStatement, StatementKind},
     rows::Sink,
-    weigh::{measurement, memory_reach},
+    weigh::{insert_probes, measurement, memory_reach, reach_max},
 };
 use crate::{
     budget::{self, ExceededLimit},
     cost::{
-        keys::{KEY_BYTES_MAX, KeyCheck},
+        keys::{KEY_BYTES_MAX, KeyCheck, refuse_new_index},
         meter::STEPS_PER_TICK,
         reach,
     },
     effects::EffectsSavepoint,
-    errors::{SqlEnd, fault},
+    errors::{SqlEnd, fault, is_guest_error},
     frames::{Frames, Measurement, MeasurementMethod},
     policy::Compiling,
-    value::Value,
+    value::{StoreError, Value},
+    vdbe::{Instruction, Vdbe, has_kept_changes, new_keys::SortedKeys, probes::STEPS_PER_PROBE},
 };
 
 /// SQLite's message for a violated constraint whose text is longer than the reach.
@@ -61,7 +62,7 @@ pub(super) struct RunResult {
 
 /// The result of stepping through a statement.
 pub(super) struct StepResult {
-    /// An error if one of its rows could not be taken.
+    /// An error if one of its rows could not be taken, or a key of its new index is too long.
     pub(super) sink_result: Result<(), SqlEnd>,
     /// SQLite's error, if there was one.
     pub(super) error: Option<SqlError>,
@@ -69,6 +70,17 @@ pub(super) struct StepResult {
     has_rows: bool,
     /// Set if it has needed too much memory. Then nothing else counts.
     pub(super) exceeded: Option<ExceededLimit>,
+}
+
+impl StepResult {
+    /// Refuses the statement for something that it has met on its way. That replaces a later error of the statement, but
+    /// not an interrupt or a fault of the host.
+    fn refuse(&mut self, why: String) {
+        if self.error.as_ref().is_none_or(|error| error.sqlite_error_code().is_some_and(is_guest_error)) {
+            self.error = None;
+            self.sink_result = Err(SqlEnd::Guest(StoreError::TooLarge(why)));
+        }
+    }
 }
 
 /// The state when a run began.
@@ -165,12 +177,24 @@ fn step<'d>(
     reach: i32,
 ) -> Result<Option<StepResult>, SqlEnd> {
     let kind = prepared.kind;
+    let sorted_keys = if kind.makes_index && reach > KEY_BYTES_MAX {
+        insert_probes(context, prepared, sql, params)?;
+        Some(context.read_program(sql, SortedKeys::of_program)?)
+    } else {
+        None
+    };
     let memory_reach = memory_reach(context, prepared, reach);
     let measurement = measurement(context, prepared, sql, params, memory_reach)?;
     let is_sampled = measurement.as_ref().map(Measurement::method) == Some(MeasurementMethod::Sampling);
     let meter = &context.policy.call.meter;
-    let add_host_steps = |steps| meter.add_host_steps(steps);
-    let frames = Frames::new(memory_reach, prepared.reserve.bytes(memory_reach), measurement, &add_host_steps);
+    let on_probe = |vdbe: Vdbe<'_>, instruction: Instruction<'_>| {
+        // The guest does not pay for the steps that a probe adds.
+        meter.add_host_steps(STEPS_PER_PROBE);
+        if let Some(keys) = &sorted_keys {
+            keys.measure(vdbe, instruction);
+        }
+    };
+    let frames = Frames::new(memory_reach, prepared.reserve.bytes(memory_reach), measurement, &on_probe);
     let reserved = frames.counted_bytes();
     if !context.bound.admits(reserved) {
         let exceeded = Some(ExceededLimit::Bound);
@@ -194,7 +218,7 @@ fn step<'d>(
     context.policy.begin_steps(context.steps_left(), reach, offset);
     meter.set_allowance(allowance);
     context.policy.refuse_compiling(changes_rows);
-    let (stepped, exceeded) = budget::run_within(context.bound, reserved, || {
+    let (mut stepped, exceeded) = budget::run_within(context.bound, reserved, || {
         let mut run = || take_rows(statement, sink);
         if is_sampled {
             frames.traced(context.conn, || context.policy.while_measuring(context.conn, &|| frames.measure(), run))
@@ -221,6 +245,9 @@ fn step<'d>(
     }
     context.call.allowance = context.call.allowance.saturating_sub(meter.waived_steps(steps));
     context.charge(meter.cost(steps).saturating_add(charged));
+    if let Some(why) = sorted_keys.as_ref().and_then(|keys| refuse_new_index(keys.longest_bytes())) {
+        stepped.refuse(why);
+    }
     Ok(Some(StepResult { exceeded, ..stepped }))
 }
 
@@ -265,7 +292,7 @@ fn decide_next_step(
         }
         _ => false,
     };
-    let reach_max = if kind.makes_index { KEY_BYTES_MAX } else { context.call.value_bytes };
+    let reach_max = reach_max(context, kind);
     Ok(if !is_too_short || reach >= reach_max {
         NextStep::Done
     } else if context.steps_left() < 0 {
@@ -285,8 +312,7 @@ fn message_reach(context: &mut StatementContext<'_>) -> Result<i32, SqlEnd> {
 /// Whether a run of a write must leave nothing, and the statement journal has not ensured that.
 fn needs_savepoint(kind: StatementKind, next_step: NextStep, stepped: &StepResult) -> bool {
     let Some(error) = &stepped.error else { return matches!(stepped.sink_result, Err(SqlEnd::Guest(_))) };
-    let has_kept_rows = kind.may_keep_rows && error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation);
-    kind.ddl || stepped.has_rows || (has_kept_rows && matches!(next_step, NextStep::Repeat(_)))
+    kind.ddl || stepped.has_rows || (has_kept_changes(error) && matches!(next_step, NextStep::Repeat(_)))
 }
 
 fn run_as_host(context: &StatementContext<'_>, sql: &str) -> Result<(), SqlEnd> {

@@ -5,7 +5,7 @@ use super::{
     bind::bind,
     context::StatementContext,
     ddl::{QUOTED_BYTES, index_lookup_bytes, refuse_alteration, refuse_index},
-    prepare::PreparedStatement,
+    prepare::{PreparedStatement, StatementKind},
 };
 use crate::{
     budget::ProgramAccounting,
@@ -21,8 +21,8 @@ use telegraft_ports::MachineFault;
 /// Parameters are taken for a batch if together they are longer than so many of the longest one. Decides results.
 const BATCH_PARAMETERS: usize = 64;
 
-/// The first reach of a statement: at least `reach_min`, unless it is DDL. `definition_bytes` is the length of the
-/// longest definition in the schema. Also tells the statement's reserve how long the parameters are.
+/// The first reach of a statement: at least `reach_min`. `definition_bytes` is the length of the longest definition in
+/// the schema. Also tells the statement's reserve how long the parameters are.
 pub(super) fn choose_first_reach(
     context: &mut StatementContext<'_>,
     prepared: &mut PreparedStatement<'_>,
@@ -50,10 +50,12 @@ pub(super) fn choose_first_reach(
     }
     let ddl_reach = context.call.ddl_reach;
     let reach = if kind.makes_index {
-        if let Some(why) = refuse_index(definition_bytes, sql) {
+        if let Some(why) = refuse_index(context.rules, definition_bytes, sql) {
             return Err(SqlEnd::Guest(StoreError::TooLarge(why)));
         }
-        reach::reach(definition_bytes.max(index_lookup_bytes(sql)), KEY_BYTES_MAX).max(ddl_reach).min(KEY_BYTES_MAX)
+        // Most indexes read only short columns, whatever earlier DDL has met.
+        let text_bytes = definition_bytes.max(index_lookup_bytes(sql));
+        reach::reach(text_bytes, reach_max(context, kind)).max(ddl_reach.min(KEY_BYTES_MAX)).max(reach_min)
     } else {
         // SQLite writes definitions again, with quotes, and they may become longer.
         let text_bytes =
@@ -67,6 +69,11 @@ pub(super) fn choose_first_reach(
         context.check_steps()?;
     }
     Ok(reach)
+}
+
+/// The longest reach that a statement may get.
+pub(super) fn reach_max(context: &StatementContext<'_>, kind: StatementKind) -> i32 {
+    if kind.makes_index && context.rules.indexes_only_short_values { KEY_BYTES_MAX } else { context.call.value_bytes }
 }
 
 /// The reach by which the memory of a run with this reach is counted.
@@ -112,7 +119,7 @@ pub(super) fn measurement<'d>(
 
 /// Inserts probes into the statement's compiled program. The statement is first taken out of the cache; if that
 /// compiles it again, `params` are bound again.
-fn insert_probes<'d>(
+pub(super) fn insert_probes<'d>(
     context: &mut StatementContext<'d>,
     prepared: &mut PreparedStatement<'d>,
     sql: &str,

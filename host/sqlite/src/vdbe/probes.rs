@@ -1,7 +1,8 @@
 //! Inserts *probes* into a compiled statement: calls to the host before each instruction that loads a value.
 //!
 //! SQLite calls its progress handler only at the jumps of loops. A row of 2,000 columns has no such jump, so the host
-//! could neither measure nor stop the statement while the row is loaded. A probe gives it that chance.
+//! could neither measure nor stop the statement while the row is loaded. A probe gives it that chance. CREATE INDEX also
+//! gets a probe before it sorts a key, so that the host can [measure the key](super::new_keys).
 //!
 //! Jumps refer to addresses, so no instruction can be inserted between two others. Instead the loading instruction
 //! moves to a detour after the program's end, and the probe takes its address:
@@ -41,7 +42,7 @@ pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
     }
 }
 
-/// If SQLite has reported a probe to the trace callback, returns the loading instruction that follows the probe.
+/// If SQLite has reported a probe to the trace callback, returns the instruction that follows the probe.
 /// Returns `None` if SQLite has reported the beginning of a program.
 ///
 /// A probe is recognized by the address of its text. That requires that the statement does not run within a step of
@@ -51,7 +52,7 @@ pub(crate) fn insert(conn: &Connection, sql: &str) -> Option<()> {
 /// # Safety
 ///
 /// `vdbe` waits for the trace callback, which has got this `text`.
-pub(crate) unsafe fn reported_load(vdbe: Vdbe<'_>, text: *mut c_void) -> Option<Instruction<'_>> {
+pub(crate) unsafe fn announced_instruction(vdbe: Vdbe<'_>, text: *mut c_void) -> Option<Instruction<'_>> {
     // SAFETY: the caller ensures it. Only the text of a probe points into the program.
     vdbe.program().instruction(unsafe { sys::telegraft_probed_address(vdbe.as_ptr(), text) })
 }
@@ -62,8 +63,12 @@ pub(crate) unsafe fn reported_load(vdbe: Vdbe<'_>, text: *mut c_void) -> Option<
 ///
 /// The statement does not run. `program` is that of `subprogram`, or the statement's own if that is null.
 unsafe fn insert_into_program(vdbe: Vdbe<'_>, subprogram: *mut sys::SubProgram, program: Program<'_>) -> Option<()> {
-    let loads = (0..).zip(program.instructions()).filter(|(_, instruction)| needs_probe(*instruction));
-    let addresses: Vec<c_int> = loads.map(|(address, _)| address).collect();
+    // CREATE TABLE … AS may have such a sort too, where the probe does nothing.
+    let creates_tree = program.instructions().any(|instruction| instruction.opcode == op::CREATE_BTREE);
+    let probed = (0..)
+        .zip(program.instructions())
+        .filter(|(_, instruction)| is_load(*instruction) || (creates_tree && instruction.opcode == op::SORTER_INSERT));
+    let addresses: Vec<c_int> = probed.map(|(address, _)| address).collect();
     let probe_count = c_int::try_from(addresses.len()).ok()?;
     // SAFETY: the block has the size that the accessor needs, and comes from the allocator with which SQLite frees it.
     unsafe {
@@ -74,7 +79,7 @@ unsafe fn insert_into_program(vdbe: Vdbe<'_>, subprogram: *mut sys::SubProgram, 
     Some(())
 }
 
-fn needs_probe(instruction: Instruction<'_>) -> bool {
+pub(crate) fn is_load(instruction: Instruction<'_>) -> bool {
     // `Move` passes blocks from one register to another, and allocates none.
     instruction.filled().1 > 0 && instruction.opcode != op::MOVE
 }

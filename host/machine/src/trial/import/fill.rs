@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rusqlite::{Row, config::DbConfig, params, types::ValueRef};
 use telegraft_ports::MachineFault;
-use telegraft_sqlite::{Database, KEY_BYTES_MAX, SqlEnd, SqlLimits, Stamp, StoreError, Value, quote};
+use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Stamp, StoreError, Value, quote};
 
 use super::{
     compare::compare,
@@ -43,12 +43,9 @@ impl Copier<'_> {
     /// Copies everything. Returns the logical bytes of the rows.
     pub(super) fn fill(&mut self) -> Result<u64, ImportError> {
         let of_kind = |kind: &'static str| self.source.objects.iter().filter(move |one| one.kind == kind);
-        let mut tables: Vec<_> = of_kind("table").collect();
+        let tables: Vec<_> = of_kind("table").collect();
         let views: Vec<_> = of_kind("view").collect();
         let mut triggers: Vec<_> = of_kind("trigger").collect();
-        // Tables with a definition longer than `KEY_BYTES_MAX` come last, because no index can be made once the schema
-        // has one.
-        tables.sort_by_key(|table| i32::try_from(table.sql.len()).map_or(true, |bytes| bytes > KEY_BYTES_MAX));
         self.to.effects().begin(i64::MAX);
         self.enforce_constraints(false)?;
         let mut made = BTreeSet::new();

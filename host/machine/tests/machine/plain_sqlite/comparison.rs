@@ -22,7 +22,6 @@ use super::{
     leader::{Leader, check_audits},
     plain::{self, Transaction},
     script::{Call, CallKind, Ending, Obstacle, Script, Step, dice_of},
-    statement::Statement,
     tally::Tally,
 };
 use crate::probe;
@@ -40,7 +39,6 @@ struct Comparison<'a> {
     leader: Leader,
     plain: Connection,
     gauge: KeyGauge,
-    has_added_virtual_column: bool,
     tally: &'a mut Tally,
 }
 
@@ -50,7 +48,7 @@ impl<'a> Comparison<'a> {
         let plain = plain::open(&LIMITS);
         let gauge = KeyGauge::install(&plain);
         let leader = Leader::start(LIMITS, script.reuses_instances)?;
-        Ok(Comparison { leader, plain, gauge, has_added_virtual_column: false, tally })
+        Ok(Comparison { leader, plain, gauge, tally })
     }
 
     fn run(mut self, script: &Script) -> Result<(), Difference> {
@@ -66,7 +64,6 @@ impl<'a> Comparison<'a> {
     }
 
     fn compare_call(&mut self, call: &Call) -> Result<(), Difference> {
-        self.has_added_virtual_column |= call.statements.iter().any(Statement::adds_virtual_column);
         let limits = self.limits_for(call.obstacle)?;
         let Some(outcome) = self.run_within(limits, call)? else { return Ok(()) };
         let found = decode_outcome(call, &outcome);
@@ -185,19 +182,11 @@ impl<'a> Comparison<'a> {
         if let Some(key) = find_stored_long_key(&self.plain) {
             return Err(Difference::new("a long key is stored", format!("  {key}")));
         }
-        self.compare_size(found.data_bytes)
-    }
-
-    /// The machine's count of its data is not exact in two cases. It counts the rows of a failed statement if it cannot
-    /// tell whether they were undone. And it counts a byte for a virtual column in each row that is written or deleted,
-    /// but none when the column is added.
-    fn compare_size(&mut self, data_bytes: u64) -> Result<(), Difference> {
         let counted_bytes = self.leader.rig.reader.data_bytes();
-        if counted_bytes < data_bytes && !self.has_added_virtual_column {
-            return Err(Difference::between("the machine counts too few bytes", counted_bytes, data_bytes));
+        if counted_bytes != found.data_bytes {
+            return Err(Difference::between("the machine miscounts its data", counted_bytes, found.data_bytes));
         }
-        let is_exact = counted_bytes == data_bytes;
-        self.tally.count(if is_exact { "rows compared" } else { "rows compared, whose size is counted inexactly" });
+        self.tally.count("rows compared");
         Ok(())
     }
 }

@@ -10,10 +10,11 @@ use super::plain::owned_value;
 /// The objects of a text index begin with its name. Plain SQLite has only a stand-in, so searches compare the two.
 const TEXT_INDEX: &str = "note_words";
 
-/// The name of each table of the module, and the columns to read: a row id, and all that are stored.
+/// The name of each table of the module, and the columns to read: a row id, all that are stored, and a null for each
+/// virtual one.
 const TABLES: &str = "
 SELECT name, iif(instr(sql, 'WITHOUT ROWID'), '0', 'rowid')
-    || (SELECT group_concat(', ' || name, '') FROM pragma_table_xinfo(s.name) WHERE hidden <> 2)
+    || (SELECT group_concat(', ' || iif(hidden = 2, 'NULL', name), '') FROM pragma_table_xinfo(s.name))
 FROM sqlite_schema AS s WHERE type = 'table' AND name NOT GLOB '_telegraft_*' AND name NOT GLOB 'sqlite_*'";
 
 const DEFINITIONS: &str = "

@@ -12,56 +12,13 @@ use std::sync::{
 use rusqlite::{Connection, functions::FunctionFlags};
 
 use super::{
-    plain::{KEY_BYTES_MAX, Transaction},
+    index_key::{KEY_BYTES_MAX, Key},
+    plain::Transaction,
     statement::Statement,
 };
 
 /// The most that a column of a key takes beyond the bytes of a text or a blob: a number, and its part of the header.
 const COLUMN_OVERHEAD_BYTES: usize = 9;
-
-/// The table, the definition and the columns of each index. A row of a table WITHOUT ROWID is a key too.
-const KEYS: &str = "
-SELECT tbl_name, sql, (SELECT group_concat(name) FROM pragma_index_info(s.name)) FROM sqlite_schema AS s
-WHERE type = 'index'
-UNION ALL
-SELECT name, NULL, (SELECT group_concat(name) FROM pragma_table_xinfo(s.name) WHERE hidden <> 2) FROM sqlite_schema AS s
-WHERE type = 'table' AND instr(sql, 'WITHOUT ROWID')";
-
-/// The key of an index, in SQL.
-struct Key {
-    table: String,
-    terms: String,
-    /// Which rows have the key.
-    condition: String,
-}
-
-impl Key {
-    /// Understands the grammar's `CREATE INDEX name ON table (terms) WHERE condition`.
-    fn of_definition(sql: &str) -> Option<Key> {
-        let (_, rest) = sql.split_once(" ON ")?;
-        let (rest, condition) = rest.split_once(" WHERE ").unwrap_or((rest, "1"));
-        let (table, terms) = rest.strip_suffix(')')?.split_once(" (")?;
-        Some(Key { table: table.to_owned(), terms: terms.replace(" DESC", ""), condition: condition.to_owned() })
-    }
-
-    fn all(conn: &Connection) -> Vec<Key> {
-        let mut statement = conn.prepare_cached(KEYS).unwrap();
-        let keys = statement.query_map([], |row| {
-            Ok(match row.get::<_, Option<String>>(1)? {
-                Some(sql) => Key::of_definition(&sql).expect("the definition of an index"),
-                None => Key { table: row.get(0)?, terms: row.get(2)?, condition: "1".to_owned() },
-            })
-        });
-        keys.unwrap().map(Result::unwrap).collect()
-    }
-
-    /// Computes the key of each stored row. Returns the most bytes of texts and blobs in one.
-    fn measure_stored(&self, conn: &Connection) -> rusqlite::Result<u32> {
-        let Key { table, terms, condition } = self;
-        let sql = format!("SELECT ifnull(max(key_bytes({terms})), 0) FROM {table} NOT INDEXED WHERE {condition}");
-        conn.prepare_cached(&sql)?.query_row([], |row| row.get(0))
-    }
-}
 
 /// Hears of the keys that a connection computes.
 pub struct KeyGauge {

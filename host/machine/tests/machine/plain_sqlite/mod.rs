@@ -14,7 +14,7 @@
 //! | `answer` | what a statement and a call can return |
 //! | `guest.wat`, `guest` | the module, which runs the statements that it gets |
 //! | `plain` | plain SQLite, with the documented rules of a call |
-//! | `keys` | measures keys in plain SQLite, to judge whether the machine may refuse one |
+//! | `index_key`, `keys` | measures keys in plain SQLite, to judge whether the machine may refuse one |
 //! | `contents` | reads the schema and all rows of a database |
 //! | `difference`, `tally` | how a run fails; what the runs have met |
 //! | `leader`, `follower` | the two replicas |
@@ -28,6 +28,7 @@ mod difference;
 mod follower;
 mod grammar;
 mod guest;
+mod index_key;
 mod keys;
 mod leader;
 mod plain;

@@ -10,10 +10,9 @@ use telegraft_sqlite::StoreError;
 
 use super::{
     answer::{Answer, CallEnd},
+    index_key::Key,
     statement::{Statement, StoreFunction},
 };
-
-pub const KEY_BYTES_MAX: usize = 8 << 10;
 
 /// Bytes that each value of a result counts in addition to its own.
 const VALUE_OVERHEAD_BYTES: u64 = 16;
@@ -31,16 +30,12 @@ const TEXT_INDEX_STAND_INS: [(&str, &str); 3] = [
 
 pub fn open(limits: &Limits) -> Connection {
     let conn = Connection::open_in_memory().unwrap();
-    limit_length(&conn, limits.value_bytes);
+    conn.set_limit(SqliteLimit::SQLITE_LIMIT_LENGTH, limits.value_bytes.try_into().unwrap()).unwrap();
     // A plan decides the order of rows, and in a machine it does not depend on the values of parameters.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).unwrap();
     enforce_foreign_keys(&conn, true);
     conn.set_prepared_statement_cache_capacity(64);
     conn
-}
-
-fn limit_length(conn: &Connection, bytes: u64) {
-    conn.set_limit(SqliteLimit::SQLITE_LIMIT_LENGTH, bytes.try_into().unwrap()).unwrap();
 }
 
 fn enforce_foreign_keys(conn: &Connection, enforces: bool) {
@@ -62,6 +57,7 @@ pub fn owned_value(value: ValueRef<'_>) -> Result<Value, Utf8Error> {
 enum Failure {
     Sqlite(rusqlite::Error),
     NotUtf8(Utf8Error),
+    LongKey,
     Limit(Limit),
 }
 
@@ -95,6 +91,7 @@ impl<'a> Transaction<'a> {
                 return Ok(answer);
             }
             Err(Failure::Limit(limit)) => return Err(CallEnd::Limit(limit)),
+            Err(Failure::LongKey) => StoreError::TooLarge("a key is too long".to_owned()),
             Err(Failure::NotUtf8(error)) => StoreError::Invalid(error.to_string()),
             Err(Failure::Sqlite(error)) if follows_conflict_clause(&error) => {
                 if self.conn.is_autocommit() {
@@ -160,12 +157,13 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// CREATE INDEX reads no value that is longer than a key.
+    /// CREATE INDEX fails at the first key that is too long.
     fn create_index(&self, statement: &Statement) -> Result<Answer, Failure> {
-        limit_length(self.conn, KEY_BYTES_MAX as u64);
-        let answer = self.step_through(statement);
-        limit_length(self.conn, self.limits.value_bytes);
-        answer
+        self.conn.prepare(&statement.sql)?;
+        if Key::of_definition(&statement.sql).expect("the definition of an index").meets_long_key(self.conn)? {
+            return Err(Failure::LongKey);
+        }
+        self.step_through(statement)
     }
 
     /// DROP TABLE changes no other table. Instead, all foreign keys must hold at the end of the call.

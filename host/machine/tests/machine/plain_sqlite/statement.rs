@@ -43,10 +43,6 @@ impl Statement {
         let (sql, parameters) = take_parameters(&expand_repetitions(text));
         Statement { notation, function, sql, parameters }
     }
-
-    pub fn adds_virtual_column(&self) -> bool {
-        self.sql.contains(" ADD COLUMN ") && self.sql.contains(" AS (")
-    }
 }
 
 impl fmt::Display for Statement {
