@@ -21,9 +21,7 @@ async fn a_host_that_is_cut_off_answers_only_if_it_is_asked_for_its_own_data() -
     cluster.cut([(1, 3), (3, 1), (2, 3), (3, 2)])?;
 
     let refused = sql(isolated, &[count, "--timeout", "3s"]).await?;
-    // On a busy computer, the command's own deadline may pass before the host's refusal arrives.
-    let is_explained = refused.stderr.contains("--consistency local") || refused.stderr.contains("no reply before");
-    ensure!(refused.code != 0 && is_explained, "{refused:?}");
+    ensure!(refused.code != 0 && refused.stderr.contains("--consistency local"), "{refused:?}");
     sql(isolated, &["--json", count, "--consistency", "local"]).await?.json()?;
     cluster.passed()
 }

@@ -120,7 +120,9 @@ fn failure_of(statement: &SelectRows, status: &Status) -> Failure {
     let failure = Failure::from_read_status("the statement", status);
     let lacks_majority = failure.has_code(Code::Unavailable)
         && [Reason::NoLeader, Reason::LeaderChanged, Reason::Deadline].into_iter().any(|one| failure.has_reason(one));
-    if lacks_majority && statement.consistency() == Consistency::Linearizable {
+    // The command's own deadline may pass before a host that is cut off has said so.
+    let may_lack_majority = lacks_majority || failure.has_code(Code::DeadlineExceeded);
+    if may_lack_majority && statement.consistency() == Consistency::Linearizable {
         return failure
             .with_note("`--consistency local` reads this host's data without a majority, but it may be outdated");
     }
