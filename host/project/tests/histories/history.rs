@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
-use telegraft_project::{Change, DraftError, PlannedRevision, Step, draft, drift, machines_of, plan, plan_submission};
+use telegraft_project::{
+    Change, DraftError, PlannedRevision, Step, access_obstacle, draft, drift, machines_of, plan, plan_submission,
+};
 use telegraft_proto::v1::{self, DeployProject, RevisionProgress, revision_progress::State as Progress};
 
 use crate::{
@@ -192,6 +194,10 @@ impl History {
         let draft = draft(asked, stored)?;
         let observed = self.cluster.observe(&asked.project, &machines_of(&draft));
         let mut derived = plan_submission(draft, stored, &observed, &asked.values, &|_, value| value.to_owned());
+        // The model knows which rollbacks give logins more. For other gains, the author adds --allow-wider-access.
+        let gains = access_obstacle(asked, &derived.revision, &derived.plan, stored, &observed);
+        let widens_logins = |why: &String| why.contains("sign in again") || why.contains("give logins");
+        derived.plan.obstacles.extend(gains.filter(|why| asked.rollback && widens_logins(why)));
         for trial in &mut derived.plan.trials {
             while let Some(request) = trial.next_request() {
                 trial.reports.push(self.cluster.dry_run(&request));
