@@ -125,7 +125,7 @@ impl MachineReader {
             database.refresh_schema()?;
             let kinds = schema::host_sql("a table's columns", || column_kinds(database.host(), table))?;
             let mut sink = FileSink { file, path, style, kinds, writer: Err(io::ErrorKind::NotFound.into()), rows: 0 };
-            database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
+            database.enter_query(&LIMITS, &self.options().read_context(context(&meta)).stamp(), cancellation);
             let ended = database.stream(sql, &mut sink);
             database.leave_guest();
             if let Err(end) = ended {
