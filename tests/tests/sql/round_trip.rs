@@ -83,6 +83,7 @@ async fn random_tables_are_equal_after_an_export_and_an_import() -> Result<()> {
     for (seed, form) in all() {
         let (ending, flag) = FORMS[form];
         desk.expect(&format!("export t{seed}_{form}.{ending} --table t{seed} {flag}"), 0, &[]).await?;
+        let flag = if FORMS[form] == ("csv", "") { "--guards remove" } else { flag };
         desk.expect(&format!("import t{seed}_{form}.{ending} --allow-orphans {flag}"), 0, &[]).await?;
     }
     desk.expect("export first.db", 0, &[]).await?;
