@@ -4,25 +4,22 @@ use std::collections::BTreeMap;
 
 use telegraft_proto::v1::{DataLoss, DryRunReport};
 
-use crate::text::{counted, list_names, printable};
+use crate::{
+    text::{list_names, printable},
+    value_changes::describe_loss,
+};
 
 /// The name by which a loss is confirmed: TABLE for rows, and TABLE.COLUMN for values.
-fn loss_name(loss: &DataLoss) -> String {
+pub(crate) fn loss_name(loss: &DataLoss) -> String {
     if loss.column.is_empty() { loss.table.clone() } else { format!("{}.{}", loss.table, loss.column) }
 }
 
-/// A loss for people, such as "731 rows of bookings".
-#[must_use]
-pub fn describe_loss(loss: &DataLoss) -> String {
-    let unit = if loss.column.is_empty() { "row" } else { "value" };
-    format!("{} of {}", counted(loss.count, unit), printable(&loss_name(loss)))
-}
-
-/// Adds up the losses of the same table or column.
+/// Adds up the losses of the same table or column that have the same reason.
 pub(crate) fn total_losses<'a>(losses: impl Iterator<Item = &'a DataLoss>) -> Vec<DataLoss> {
     let mut totals = BTreeMap::new();
     for loss in losses {
-        let total = totals.entry(loss_name(loss)).or_insert_with(|| DataLoss { count: 0, ..loss.clone() });
+        let total =
+            totals.entry((loss_name(loss), loss.reason)).or_insert_with(|| DataLoss { count: 0, ..loss.clone() });
         total.count = total.count.saturating_add(loss.count);
     }
     totals.into_values().collect()
@@ -48,8 +45,9 @@ pub(crate) fn data_loss_refusal<'a>(
     }
     let totals = total_losses(refused.into_iter());
     let lines: Vec<_> = totals.iter().map(describe_loss).collect();
-    let flags: Vec<_> =
+    let mut flags: Vec<_> =
         totals.iter().map(|loss| format!("--allow-data-loss {}", shell_word(&loss_name(loss)))).collect();
+    flags.dedup();
     Some(format!(
         "{}: the migrations would lose data\n    {}\n  correct the migrations. If this loss is intended, add {}",
         list_names(&machines),

@@ -19,7 +19,7 @@
 //! | `observed` | the cluster's state |
 //! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
 //! | `trials`, `data_losses`, `pending_work` | the dry runs of modules, and the verdict on them |
-//! | `differences`, `text` | texts for people |
+//! | `differences`, `value_changes`, `text` | texts for people |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -39,8 +39,8 @@ mod steps;
 mod submission;
 mod text;
 mod trials;
+mod value_changes;
 
-pub use data_losses::describe_loss;
 pub use differences::differences;
 pub use gains::access_obstacle;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
@@ -54,3 +54,4 @@ pub use steps::{Change, Step};
 pub use submission::{PlannedRevision, plan_submission};
 pub use text::list_names;
 pub use trials::{Trial, describe_edited_migration, describe_effects, describe_newer_data, no_downgrade_message};
+pub use value_changes::{describe_loss, describe_value_change, total_value_changes};

@@ -10,11 +10,12 @@ use telegraft_proto::v1::{
 };
 
 use crate::{
-    data_losses::{data_loss_refusal, describe_loss, total_losses},
+    data_losses::{data_loss_refusal, total_losses},
     observed::ObservedMachine,
     pending_work::{describe_pending_work, loss_and_work_refusal, total_pending_work},
     steps::Step,
     text::{counted, list_names, printable},
+    value_changes::{describe_loss, describe_other_schema},
 };
 
 /// Maximum number of changes of a schema that are listed.
@@ -265,7 +266,7 @@ fn has_refused_edit(report: &DryRunReport, request: &DeployProject) -> bool {
         Kind::Unspecified => true,
         // Earlier releases did not tell this from an edit, and so allowed it.
         Kind::Displaced => !request.strict_checks,
-        Kind::Missing | Kind::Undone => false,
+        Kind::Missing | Kind::Undone | Kind::OtherSchema => false,
     };
     counts && !(may_be_allowed && request.allow_edited_migrations)
 }
@@ -293,6 +294,7 @@ pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
              last, and the machine has run its migrations in another order, as after a merge. Deploy the earlier code \
              with the present list of migrations instead"
         ),
+        Kind::OtherSchema => describe_other_schema(&migration, edited),
         Kind::Displaced => format!(
             "{migration} is new, but stands before one that has run, as after a merge. It would never run, and the other \
              would run twice. Move it to the end of the list. Migrations with names can be merged in any order\n  \
@@ -353,7 +355,7 @@ mod tests {
     fn one_refusal_names_both_lost_data_and_pending_work() {
         let report = DryRunReport {
             init_runs: true,
-            data_losses: vec![DataLoss { table: "bookings".into(), column: String::new(), count: 1 }],
+            data_losses: vec![DataLoss { table: "bookings".into(), count: 1, ..DataLoss::default() }],
             pending_work: Some(PendingWork { alarms: 1, ..PendingWork::default() }),
             ..DryRunReport::default()
         };

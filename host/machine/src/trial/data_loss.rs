@@ -261,5 +261,10 @@ impl ColumnComparison<'_> {
 }
 
 fn loss(table: &TableLineage, column: &str, count: u64) -> Option<DataLoss> {
-    (count > 0).then(|| DataLoss { table: table.name.original.clone(), column: column.to_owned(), count })
+    (count > 0).then(|| DataLoss {
+        table: table.name.original.clone(),
+        column: column.to_owned(),
+        count,
+        ..DataLoss::default()
+    })
 }

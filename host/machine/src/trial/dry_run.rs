@@ -8,7 +8,7 @@ use std::{
 };
 
 use telegraft_ports::MachineFault;
-use telegraft_proto::v1::{DataLoss, EditedMigration, PendingWork};
+use telegraft_proto::v1::{DataLoss, EditedMigration, PendingWork, ValueChange};
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, Image, TableEvent, on_large_stack};
 use telegraft_wasm::{Compiler, Inspection};
@@ -51,6 +51,8 @@ pub struct DryRun {
     pub edited_parameters: Option<EditedMigration>,
     /// The rows and values that the activation deletes.
     pub data_losses: Vec<DataLoss>,
+    /// The columns in which it gives existing rows other values.
+    pub value_changes: Vec<ValueChange>,
     /// The alarms and results that the module takes over from one of another name.
     pub pending_work: Option<PendingWork>,
     /// Whether the module has the active one's name and schema version, but lacks one of its named migrations. Other
@@ -99,6 +101,7 @@ pub fn dry_run_on_empty(
         edited: None,
         edited_parameters: None,
         data_losses: Vec::new(),
+        value_changes: Vec::new(),
         pending_work: None,
         lacks_active_migration: false,
     })
@@ -143,6 +146,7 @@ impl Trial<'_> {
             edited: edit.migration,
             edited_parameters: edit.parameters,
             data_losses,
+            value_changes: Vec::new(),
             pending_work,
             lacks_active_migration,
         })

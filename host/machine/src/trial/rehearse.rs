@@ -282,6 +282,7 @@ impl Trial<'_> {
                 pending_work: None,
                 lacks_active_migration: false,
                 data_losses,
+                value_changes: Vec::new(),
             };
             return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });
         }

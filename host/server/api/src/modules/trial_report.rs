@@ -21,6 +21,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         edited,
         edited_parameters,
         data_losses,
+        value_changes,
         pending_work,
         lacks_active_migration,
     } = report;
@@ -61,6 +62,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         edited_migration: edited,
         edited_parameters,
         data_losses,
+        value_changes,
         pending_work,
         migrations: activation.migrations,
         has_data_checks: true,

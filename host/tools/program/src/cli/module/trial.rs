@@ -335,6 +335,7 @@ fn edit_json(edit: &EditedMigration) -> Value {
         Kind::Missing => "missing",
         Kind::Displaced => "displaced",
         Kind::Undone => "undone",
+        Kind::OtherSchema => "other-schema",
     };
     json!({ "number": edit.number, "name": edit.name, "kind": kind, "was": edit.was, "is": edit.is })
 }
