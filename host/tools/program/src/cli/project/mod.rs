@@ -130,8 +130,7 @@ pub struct DeployArgs {
     #[arg(long, conflicts_with = "rollback")]
     allow_edited_migrations: bool,
     /// Deploy although the migrations lose rows of this table, or values of this column. `pending-work` lets a module
-    /// of another name take over alarms and results of calls. Only a project with `checks = "strict"` needs this. May be
-    /// repeated
+    /// of another name take over alarms and results of calls. May be repeated
     #[arg(long, value_name = "TABLE[.COLUMN]", conflicts_with_all = ["status", "build_only", "cancel"])]
     allow_data_loss: Vec<String>,
     /// Deploy although a change breaks deployed clients. Only a project with a derived service needs this
@@ -214,7 +213,7 @@ pub async fn deploy(
         changes_environment: args.change_environment,
         dry_run: args.dry_run,
         allow_edited_migrations: args.allow_edited_migrations,
-        strict_checks: author::has_strict_checks(&file.folder)?,
+        strict_checks: true,
         allowed_losses: args.allow_data_loss.clone(),
         defer: args.defer.clone(),
         list_unreachable: true,
