@@ -144,6 +144,14 @@ pub enum ClusterFeature {
     RecordedAttempts,
     /// A machine skips only the limits that a template has uncovered, and not all limits that are as old.
     UncoveredLimits,
+    /// A rollout records the losses that it accepts.
+    RolloutLosses,
+    /// Modules may import `cancellation`.
+    CallCancellation,
+    /// The directory's log, and no clock, decides whether a machine got its name before a module's drop.
+    OrderedDrops,
+    /// A rollback that makes ended calls pending again holds its machine.
+    RollbackHolds,
 }
 
 impl ClusterFeature {
@@ -210,6 +218,10 @@ impl ClusterFeature {
             | Self::StoredConfiguration => 13,
             Self::JsonCalls
             | Self::ArchivedOutcomes
+            | Self::RolloutLosses
+            | Self::CallCancellation
+            | Self::OrderedDrops
+            | Self::RollbackHolds
             | Self::TrackedClients
             | Self::RecordedAttempts
             | Self::UncoveredLimits => 14,
