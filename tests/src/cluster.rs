@@ -376,7 +376,9 @@ impl Cluster {
     /// The host's error.
     pub async fn activate(&self, id: u64, digest: &str) -> Result<ActivatedModule, Status> {
         let client = self.client(id).map_err(|error| Status::not_found(error.to_string()))?;
-        let request = ActivateModule { digest: digest.to_owned(), ..ActivateModule::default() };
+        // Tests swap modules freely. Those of the gate make their own calls.
+        let allowed_losses = vec!["*".to_owned()];
+        let request = ActivateModule { digest: digest.to_owned(), allowed_losses, ..ActivateModule::default() };
         let before = self.activations().await.into_iter().map(|module| module.activated_index).max().unwrap_or(0);
         let mut tried = false;
         again(async || {

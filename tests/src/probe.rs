@@ -81,6 +81,24 @@ impl Probe {
         Self { init, ..*self }.build_from(&template)
     }
 
+    /// Builds a later version of the module `first`. Its `init` is a second migration, and a new machine runs both.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::build`].
+    pub fn build_after(&self, first: &Self) -> Result<Vec<u8>> {
+        let first_len = first.init.len();
+        // The fifth parameter says whether the machine has a schema version.
+        let run_both = format!(
+            "(if (i32.eqz (local.get 4)) (then (drop (call $run (i32.const 0x2000) (i32.const {first_len})))))
+            (call $run (i32.const {}) (i32.const {}))",
+            0x2000 + first_len,
+            self.init.len()
+        );
+        let template = TEMPLATE.replace("(call $run (i32.const 0x2000) (i32.const {init_len}))", &run_both);
+        Self { init: [first.init, self.init].concat().leak(), ..*self }.build_from(&template)
+    }
+
     fn build_from(&self, template: &str) -> Result<Vec<u8>> {
         let escaped = |text: &str| text.bytes().map(|byte| format!("\\{byte:02x}")).collect::<String>();
         let downgrade = self.downgrade.unwrap_or_default();

@@ -208,6 +208,9 @@ async fn cluster_with_data() -> Result<Cluster> {
     Ok(cluster)
 }
 
+/// Each version of the probe has only its newest migration.
+const ALLOW_EDITS: &str = "--allow-edited-migrations";
+
 fn module_file(cluster: &Cluster, probe: &Probe) -> Result<String> {
     let path = cluster.folder()?.join(format!("schema-{}.wasm", probe.schema));
     std::fs::write(&path, probe.build()?)?;
@@ -259,10 +262,13 @@ async fn a_migration_is_admitted_by_what_it_writes_on_the_fullest_replica() -> R
     let mut cluster = cluster_with_data().await?;
     cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 16 * MIB)?;
     let cheap = module_file(&cluster, &Probe { schema: 2, init: "ALTER TABLE t ADD COLUMN extra", ..PROBE })?;
-    run(&cluster, 1, &["module", "activate", &cheap], 0).await?;
+    run(&cluster, 1, &["module", "activate", &cheap, ALLOW_EDITS], 0).await?;
 
     let copying = module_file(&cluster, &Probe { schema: 3, init: COPY_ALL, ..PROBE })?;
-    for command in [&["module", "activate", &copying][..], &["module", "activate", &copying, "--machine", "ma*"]] {
+    for command in [
+        &["module", "activate", &copying, ALLOW_EDITS][..],
+        &["module", "activate", &copying, ALLOW_EDITS, "--machine", "ma*"],
+    ] {
         let refused = run(&cluster, 1, command, 1).await?;
         let said = format!("{}{}", refused.stdout, refused.stderr);
         // A rollout's dry run is on the machine's leader, which may be host 3.
@@ -270,11 +276,11 @@ async fn a_migration_is_admitted_by_what_it_writes_on_the_fullest_replica() -> R
     }
     // Here the dry run itself finds no room.
     cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 8 * MIB)?;
-    let refused = run(&cluster, 3, &["module", "activate", &copying], 1).await?;
+    let refused = run(&cluster, 3, &["module", "activate", &copying, ALLOW_EDITS], 1).await?;
     ensure!(refused.stderr.contains("a dry run has used up"), "{refused:?}");
 
     cluster.host(3)?.disk()?.leave_free(FREE_MIN_BYTES + 36 * MIB)?;
-    run(&cluster, 3, &["module", "activate", &copying], 0).await?;
+    run(&cluster, 3, &["module", "activate", &copying, ALLOW_EDITS], 0).await?;
     cluster.wait_for_agreement().await?;
     until_wals_are_short(&cluster).await?;
     cluster.passed()

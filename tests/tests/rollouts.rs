@@ -36,8 +36,9 @@ impl Operator {
     /// Creates the machines `t/0` to `t/{last}`, and one with a single replica for each host, `t/solo1` and so on.
     async fn with_machines(cluster: &Cluster, last: u32) -> Result<Self> {
         let this = Self { host: cluster.client(1)?.clone(), folder: cluster.folder()? };
-        for module in [Probe { version: "1", ..PROBE }, UNIQUE, WIDER] {
-            fs::write(this.folder.join(format!("{}.wasm", module.version)), module.build()?)?;
+        fs::write(this.folder.join("1.wasm"), Probe { version: "1", ..PROBE }.build()?)?;
+        for module in [UNIQUE, WIDER] {
+            fs::write(this.folder.join(format!("{}.wasm", module.version)), module.build_after(&PROBE)?)?;
         }
         for number in 0..=last {
             this.json(&format!("machine create t/{number} --module FOLDER/1.wasm")).await?;

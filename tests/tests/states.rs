@@ -96,7 +96,7 @@ async fn a_later_snapshot_a_dry_run_and_a_migration_touch_a_twentieth_of_the_dat
     let mut cluster = prepare(1).await?;
     fill(&mut cluster, MEGABYTES).await?;
     let module = cluster.folder()?.join("second.wasm");
-    fs::write(&module, SECOND.build()?)?;
+    fs::write(&module, SECOND.build_after(&PROBE)?)?;
     let digest = cluster.upload(1, &SECOND.build()?).await?.digest;
     // The rows leave the WAL with the second one, so the third reads them again.
     take_snapshots(&cluster, 3).await?;

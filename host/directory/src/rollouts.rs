@@ -71,6 +71,7 @@ pub(crate) fn start(state: &mut State, request: RolloutRecord) -> Outcome {
         if same.state() == RolloutState::Stopped {
             same.max_failures = max_failures;
             same.at_once = at_once;
+            same.allowed_losses = request.allowed_losses;
             same.pause_after_first = request.pause_after_first;
             resume(state, &mut same, time_us);
         }
@@ -147,6 +148,9 @@ pub(crate) fn change(state: &mut State, change: &ChangeRollout) -> Outcome {
     };
     let mut rollout = RolloutRecord::clone(rollout);
     rollout.max_failures = change.max_failures.unwrap_or(rollout.max_failures);
+    if change.state() == RolloutState::Running {
+        rollout.allowed_losses.clone_from(&change.allowed_losses);
+    }
     match (rollout.state(), change.state(), change.back) {
         (_, RolloutState::Running, Some(back)) => roll_back(state, &mut rollout, back, time_us)?,
         (RolloutState::Paused | RolloutState::Stopped, RolloutState::Running, _) => {
@@ -340,6 +344,10 @@ pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<Aud
     }
     if new.returns {
         detail.push_str(", returning to it");
+    }
+    if !new.allowed_losses.is_empty() {
+        let losses = new.allowed_losses.join(", ");
+        detail.push_str(&format!(", accepting {}", truncate_text(&losses, REASON_BYTES_MAX)));
     }
     if !new.why.is_empty() {
         detail.push_str(&format!(": {}", new.why));

@@ -18,18 +18,20 @@
 //! | `gains` | which access a plan would give back, although nobody has asked for that |
 //! | `observed` | the cluster's state |
 //! | `plan`, `steps` | what differs between a revision and the cluster, and what stops a deployment |
-//! | `trials`, `data_losses`, `pending_work` | the dry runs of modules, and the verdict on them |
-//! | `differences`, `value_changes`, `text` | texts for people |
+//! | `trials` | the dry runs of a plan |
+//! | [`losses`] | the verdict on any change of a module |
+//! | `differences`, `edits`, `pending_work`, `value_changes`, `text` | texts for people |
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
-mod data_losses;
 mod differences;
+mod edits;
 pub mod file;
 mod gains;
 mod history;
 mod identities;
+pub mod losses;
 mod manifest;
 mod observed;
 mod pending_work;
@@ -42,16 +44,17 @@ mod trials;
 mod value_changes;
 
 pub use differences::differences;
+pub use edits::{describe_edited_migration, describe_newer_data};
 pub use gains::access_obstacle;
 pub use history::{machines_left_behind, machines_of, owed_machines, rollback_target};
 pub use identities::identity_obstacle;
 pub use manifest::check_manifest;
 pub use observed::{ObservedCluster, ObservedMachine};
-pub use pending_work::{describe_pending_work, loss_and_work_refusal};
+pub use pending_work::describe_pending_work;
 pub use plan::{Plan, catch_up, drift, plan};
 pub use request::{DraftError, draft};
 pub use steps::{Change, Step};
 pub use submission::{PlannedRevision, plan_submission};
 pub use text::list_names;
-pub use trials::{Trial, describe_edited_migration, describe_effects, describe_newer_data, no_downgrade_message};
+pub use trials::{Trial, describe_effects, no_downgrade_message};
 pub use value_changes::{describe_loss, describe_value_change, total_value_changes};

@@ -1,15 +1,10 @@
-//! The alarms and results of calls that a module takes over from one of another name, and the confirmation of that.
+//! The alarms and results of calls that a module takes over from one of another name.
 
 use telegraft_ports::truncate_text;
 use telegraft_proto::v1::{DryRunReport, PendingWork};
 
-use crate::{
-    data_losses::data_loss_refusal,
-    text::{counted, list_names, printable},
-};
+use crate::text::{counted, printable};
 
-/// The name by which `--allow-data-loss` confirms it. No table has this name unless SQL quotes it.
-const CONFIRMATION: &str = "pending-work";
 /// Maximum length of the name of an alarm or a handler in a text, in bytes.
 const NAME_BYTES_SHOWN_MAX: usize = 64;
 
@@ -53,41 +48,4 @@ pub(crate) fn total_pending_work<'a>(reports: impl Iterator<Item = &'a DryRunRep
         }
         total
     })
-}
-
-/// The refusal of a module that would lose data, take over pending work, or both; `None` if all that is `allowed`.
-#[must_use]
-pub fn loss_and_work_refusal<'a>(
-    reports: impl Iterator<Item = (&'a String, &'a DryRunReport)> + Clone,
-    allowed: &[String],
-) -> Option<String> {
-    let refusals = [data_loss_refusal(reports.clone(), allowed), pending_work_refusal(reports, allowed)];
-    let messages: Vec<_> = refusals.into_iter().flatten().collect();
-    (!messages.is_empty()).then(|| messages.join("\n"))
-}
-
-/// The refusal of a module that would take over pending work; `None` if it would not, or if that is `allowed`. Each
-/// report comes with the name of its machine.
-fn pending_work_refusal<'a>(
-    reports: impl Iterator<Item = (&'a String, &'a DryRunReport)>,
-    allowed: &[String],
-) -> Option<String> {
-    if allowed.iter().any(|name| name == CONFIRMATION) {
-        return None;
-    }
-    let mut machines = Vec::new();
-    let mut refused = Vec::new();
-    for (machine, report) in reports {
-        if report.pending_work.is_some() {
-            machines.push(machine.clone());
-            refused.push(report);
-        }
-    }
-    let module = printable(&refused.first()?.name);
-    let work = describe_pending_work(&total_pending_work(refused.into_iter())?);
-    Some(format!(
-        "{}: {module} {work}\n  what it does not handle is lost: see `telegraft machine alarms` and `telegraft machine \
-         calls`. If this is intended, as after a rename, add --allow-data-loss {CONFIRMATION}",
-        list_names(&machines)
-    ))
 }

@@ -15,6 +15,7 @@ use telegraft_proto::{
 
 use crate::{
     history::{deployment, entries, entry, last_done, revision_state, rollback_target},
+    losses::check_allowed_losses,
     manifest::check_manifest,
 };
 
@@ -98,9 +99,10 @@ pub fn draft(request: &DeployProject, history: &[Revision]) -> Result<Revision, 
         for_dev: request.for_dev,
         id: request.id,
         deferred: Vec::from_iter(BTreeSet::from_iter(request.defer.iter().cloned())),
-        allow_edited_migrations: request.allow_edited_migrations && !request.defer.is_empty(),
-        strict_checks: request.strict_checks && !request.defer.is_empty(),
-        allowed_losses: if request.defer.is_empty() { Vec::new() } else { request.allowed_losses.clone() },
+        allow_edited_migrations: request.allow_edited_migrations,
+        // A host of 0.6.0 may be the one that brings the deferred machines to the revision.
+        strict_checks: !request.defer.is_empty(),
+        allowed_losses: request.allowed_losses.clone(),
         progress: Some(RevisionProgress { state: State::Running.into(), ..RevisionProgress::default() }),
         ..Revision::default()
     };
@@ -120,6 +122,7 @@ fn check_request(request: &DeployProject) -> Result<(), String> {
     if request.environment.len() > settings::NAME_BYTES_MAX || request.environment.chars().any(char::is_control) {
         return Err(format!("the name of an environment has at most {} printable bytes", settings::NAME_BYTES_MAX));
     }
+    check_allowed_losses(&request.allowed_losses)?;
     if request.defer.len() > DEFERRED_MAX {
         return Err(format!("a deployment defers at most {DEFERRED_MAX} machines"));
     }

@@ -5,21 +5,26 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use telegraft_ports::{cause::Migration, sizes::format_count};
-use telegraft_proto::v1::{
-    DeployProject, DryRunReport, EditedMigration, MachineDryRun, TableChange, TryModule, edited_migration::Kind,
-};
+use telegraft_proto::v1::{DeployProject, DryRunReport, MachineDryRun, TableChange, TryModule};
 
 use crate::{
-    data_losses::{data_loss_refusal, total_losses},
+    edits::{describe_edited_migration, describe_newer_data, edit_of},
+    losses::{ALL_LOSSES, EDITED_MIGRATIONS, MachineFindings, edit_objection, objections, total_losses},
     observed::ObservedMachine,
-    pending_work::{describe_pending_work, loss_and_work_refusal, total_pending_work},
+    pending_work::{describe_pending_work, total_pending_work},
     steps::Step,
     text::{counted, list_names, printable},
-    value_changes::{describe_loss, describe_other_schema},
+    value_changes::{describe_loss, describe_value_change, total_value_changes},
 };
 
 /// Maximum number of changes of a schema that are listed.
 const CHANGES_SHOWN_MAX: usize = 20;
+
+/// All losses that a deployment accepts: those that it has `named`, and those that its other options imply.
+pub(crate) fn allowed_losses(named: &[String], allows_edits: bool, for_dev: bool) -> Vec<String> {
+    let implied = [allows_edits.then_some(EDITED_MIGRATIONS), for_dev.then_some(ALL_LOSSES)];
+    named.iter().cloned().chain(implied.into_iter().flatten().map(str::to_owned)).collect()
+}
 
 /// The dry runs of one module on machines that are alike.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -35,6 +40,8 @@ pub struct Trial {
     pub(crate) first_machine: ObservedMachine,
     /// Whether any of the machines has never belonged to the project.
     pub(crate) is_foreign: bool,
+    /// For the downgrade of a rollback that the machines have missed: the losses that this rollback has accepted.
+    pub(crate) allowed_earlier: Vec<String>,
 }
 
 impl Trial {
@@ -50,6 +57,11 @@ impl Trial {
         }
         let machine = self.machines.get(self.reports.len())?;
         Some(TryModule { machine: machine.clone(), ..self.request.clone() })
+    }
+
+    /// Gives up the machine of [`Self::next_request`], which cannot be tried.
+    pub fn skip_machine(&mut self) {
+        self.machines.remove(self.reports.len());
     }
 
     fn changes_name(&self, report: &DryRunReport) -> bool {
@@ -74,48 +86,34 @@ impl Trial {
         {
             return Some(format!("{}: {newer_data}", list_names(&self.machines)));
         }
-        // Machines with the same module may have recorded different migrations, so each report counts.
-        let report = self.reports.iter().find(|report| has_refused_edit(report, request))?;
-        let edited = edit_of(report)?;
-        let may_be_harmless = edited.kind() == Kind::Unspecified && !request.for_dev;
-        let advice =
-            if may_be_harmless { "\n  if the edit changes nothing, add --allow-edited-migrations" } else { "" };
-        Some(format!("{}: {}{advice}", self.machines_with_edit(edited), describe_edited_migration(report)?))
-    }
-
-    /// Lists the machines that have this edit. The first report stands for those that were not tried.
-    fn machines_with_edit(&self, edit: &EditedMigration) -> String {
-        let mut names = Vec::new();
-        for (place, name) in self.machines.iter().enumerate() {
-            if self.reports.get(place).or(self.reports.first()).and_then(edit_of) == Some(edit) {
-                names.push(name.clone());
-            }
+        // `telegraft dev` accepts all losses, but offers to start over after an edit.
+        let allowed = allowed_losses(&request.allowed_losses, request.allow_edited_migrations, false);
+        let mut objection = edit_objection(&self.findings(), &allowed)?;
+        if request.for_dev {
+            objection.advice.clear();
         }
-        list_names(&names)
+        Some(format!("{}: {objection}", list_names(&objection.machines)))
     }
 
-    /// The message about data that would be lost, or work that another module would get, unless the request allows that.
-    pub(crate) fn data_loss_message(&self, request: &DeployProject) -> Option<String> {
-        if !request.strict_checks || request.for_dev {
+    /// The report of each machine. The first one stands for those that were not tried.
+    fn findings(&self) -> Vec<MachineFindings<'_>> {
+        let report_at = |place: usize| self.reports.get(place).or(self.reports.first());
+        self.machines.iter().enumerate().filter_map(|(place, name)| Some((name.as_str(), report_at(place)?))).collect()
+    }
+
+    /// The message about the losses that the request does not accept.
+    pub(crate) fn loss_message(&self, request: &DeployProject) -> Option<String> {
+        let mut allowed = allowed_losses(&request.allowed_losses, request.allow_edited_migrations, request.for_dev);
+        allowed.extend_from_slice(&self.allowed_earlier);
+        let objections = objections(&self.findings(), &allowed);
+        if objections.is_empty() {
             return None;
         }
-        let reports = self.machines.iter().zip(&self.reports);
-        // A rollback may be urgent, so it only warns of pending work, as it does of what a downgrade loses.
-        if self.request.returns {
-            return data_loss_refusal(reports, &request.allowed_losses);
-        }
-        loss_and_work_refusal(reports, &request.allowed_losses)
-    }
-
-    /// The message about changes that break deployed clients, if there are any.
-    pub(crate) fn breaking_changes_message(&self) -> Option<String> {
-        let first = self.reports.first().filter(|first| !first.breaking_changes.is_empty())?;
-        let changes: Vec<_> = first.breaking_changes.iter().map(|change| printable(change)).collect();
-        Some(format!(
-            "{}: the module would break deployed clients\n    {}",
-            list_names(&self.machines),
-            changes.join("\n    ")
-        ))
+        let mut lines: Vec<_> = objections.iter().map(|one| format!("{}: {one}", list_names(&one.machines))).collect();
+        // The author should see a mistake in these before accepting the rest.
+        let changes = total_value_changes(self.reports.iter().flat_map(|report| &report.value_changes));
+        lines.extend(changes.iter().map(|change| format!("  it also {}", describe_value_change(change))));
+        Some(lines.join("\n"))
     }
 
     /// Why else the machines cannot get the module.
@@ -149,11 +147,13 @@ impl Trial {
             let wait = Duration::from_micros(self.reports.iter().map(|report| report.wait_us).max().unwrap_or(0));
             let tried = counted(self.reports.len() as u64, "machine");
             let data_losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
+            let value_changes = total_value_changes(self.reports.iter().flat_map(|report| &report.value_changes));
             let table_changes = total_table_changes(&self.reports);
             let shown = self.reports.iter().find(|report| edit_of(report).is_some()).unwrap_or(first);
             step.details.extend(describe_effects(&DryRunReport {
                 table_changes,
                 data_losses,
+                value_changes,
                 pending_work: None,
                 ..shown.clone()
             }));
@@ -169,6 +169,8 @@ impl Trial {
             step.details.push("runs the downgrades of its migrations: what they drop is lost".to_owned());
             let losses = total_losses(self.reports.iter().flat_map(|report| &report.data_losses));
             step.details.extend(losses.iter().map(|loss| format!("loses {}", describe_loss(loss))));
+            let changes = total_value_changes(self.reports.iter().flat_map(|report| &report.value_changes));
+            step.details.extend(changes.iter().map(describe_value_change));
         }
         let pending_work = total_pending_work(self.reports.iter());
         step.details.extend(pending_work.map(|work| format!("warning: {}", describe_pending_work(&work))));
@@ -216,6 +218,7 @@ pub fn describe_effects(report: &DryRunReport) -> Vec<String> {
         lines.push(format!("and {} more changes of the schema", format_count(more as u64)));
     }
     lines.extend(report.table_changes.iter().map(describe_table_change));
+    lines.extend(report.value_changes.iter().map(describe_value_change));
     lines.extend(report.data_losses.iter().map(|loss| format!("warning: loses {}", describe_loss(loss))));
     lines.extend(report.pending_work.iter().map(|work| format!("warning: {}", describe_pending_work(work))));
     lines.extend(describe_edited_migration(report).map(|edited| format!("warning: {edited}")));
@@ -251,68 +254,6 @@ fn describe_table_change(change: &TableChange) -> String {
 
 fn breaking_change_lines(report: &DryRunReport) -> Vec<String> {
     report.breaking_changes.iter().map(|change| format!("breaks deployed clients: {}", printable(change))).collect()
-}
-
-/// The edited migration of a report, whether its statements or only their parameters differ.
-fn edit_of(report: &DryRunReport) -> Option<&EditedMigration> {
-    report.edited_migration.as_ref().or(report.edited_parameters.as_ref())
-}
-
-/// Whether a report has an edit that stops this deployment.
-fn has_refused_edit(report: &DryRunReport, request: &DeployProject) -> bool {
-    let Some(edit) = edit_of(report) else { return false };
-    let counts = report.edited_migration.is_some() || request.strict_checks;
-    let may_be_allowed = match edit.kind() {
-        Kind::Unspecified => true,
-        // Earlier releases did not tell this from an edit, and so allowed it.
-        Kind::Displaced => !request.strict_checks,
-        Kind::Missing | Kind::Undone | Kind::OtherSchema => false,
-    };
-    counts && !(may_be_allowed && request.allow_edited_migrations)
-}
-
-/// Says which migration was edited, removed or displaced after it ran, if one was, and what to do.
-#[must_use]
-pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
-    let edited = edit_of(report)?;
-    let [was, is] = [&edited.was, &edited.is].map(|sql| match &**sql {
-        "" => "(no further statement)".to_owned(),
-        sql => printable(&sql.split_whitespace().collect::<Vec<_>>().join(" ")),
-    });
-    let label = if edited.name.is_empty() { edited.number.to_string() } else { format!("{:?}", edited.name) };
-    let migration = format!("migration {label} of {}", printable(&report.name));
-    Some(match edited.kind() {
-        Kind::Unspecified => format!(
-            "{migration} was edited after it ran, and a machine never runs it again. Put the change into a new \
-             migration\n  was: {was}\n  is:  {is}"
-        ),
-        Kind::Missing => format!(
-            "{migration} has run, and this version does not have it. Merge the branch that has it, or restore its name"
-        ),
-        Kind::Undone => format!(
-            "{migration} would be undone, although this version needs it. A downgrade undoes what the machine has run \
-             last, and the machine has run its migrations in another order, as after a merge. Deploy the earlier code \
-             with the present list of migrations instead"
-        ),
-        Kind::OtherSchema => describe_other_schema(&migration, edited),
-        Kind::Displaced => format!(
-            "{migration} is new, but stands before one that has run, as after a merge. It would never run, and the other \
-             would run twice. Move it to the end of the list. Migrations with names can be merged in any order\n  \
-             has run: {was}\n  is new:  {is}"
-        ),
-    })
-}
-
-/// Says that the machine has run more migrations than the module has, if so.
-#[must_use]
-pub fn describe_newer_data(report: &DryRunReport) -> Option<String> {
-    let applied = report.from_schema.filter(|applied| *applied > report.schema)?;
-    Some(format!(
-        "the data has had {}, and this version of {} has only {}, as after a change of the branch",
-        counted(applied.into(), "migration"),
-        printable(&report.name),
-        report.schema
-    ))
 }
 
 #[cfg(test)]
@@ -360,8 +301,7 @@ mod tests {
             ..DryRunReport::default()
         };
         let trial = Trial { machines: vec!["a".into()], reports: vec![report], ..Trial::default() };
-        let message =
-            trial.data_loss_message(&DeployProject { strict_checks: true, ..DeployProject::default() }).unwrap();
+        let message = trial.loss_message(&DeployProject::default()).unwrap();
         assert!(message.contains("--allow-data-loss bookings"), "{message}");
         assert!(message.contains("--allow-data-loss pending-work"), "{message}");
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use telegraft_proto::v1::{DataLoss, EditedMigration, ValueChange, ValueExample, data_loss::Reason};
 
 use crate::{
-    data_losses::loss_name,
+    losses::loss_name,
     text::{counted, printable},
 };
 
@@ -18,6 +18,11 @@ pub fn describe_loss(loss: &DataLoss) -> String {
     let DataLoss { table, column: object, .. } = loss;
     printable(&match loss.reason() {
         Reason::Unspecified if loss.example.is_none() => amount,
+        Reason::Erased if loss.example.is_none() => format!("{amount} (erased)"),
+        Reason::Collapsed if loss.example.is_none() => format!("{amount} (distinct values become one)"),
+        Reason::Counter if loss.example.is_none() => {
+            format!("the AUTOINCREMENT counter of {table} (it falls, so ids would be issued again)")
+        }
         Reason::Unspecified => format!("{amount} (such as {})", describe_example(&example)),
         Reason::Erased => format!("{amount} (erased, such as {})", describe_example(&example)),
         Reason::Collapsed => format!("{amount} (distinct values become one, such as {})", describe_example(&example)),

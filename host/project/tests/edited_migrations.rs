@@ -29,22 +29,21 @@ fn an_edit_that_only_a_later_machine_reports_stops_the_deployment() {
 }
 
 #[test]
-fn edited_parameters_stop_only_a_deployment_with_strict_checks() {
+fn edited_parameters_stop_a_deployment() {
     let report = DryRunReport { edited_parameters: Some(edit(Kind::Unspecified)), ..DryRunReport::default() };
-    assert_eq!(obstacles(report.clone(), &DeployProject::default()), "");
-    let refusal = obstacles(report, &DeployProject { strict_checks: true, ..DeployProject::default() });
+    let refusal = obstacles(report, &DeployProject::default());
     assert!(refusal.starts_with("t/b: ") && refusal.contains("was edited after it ran"), "{refusal}");
 }
 
 #[test]
-fn allowing_edits_allows_no_missing_migration_and_with_strict_checks_no_displaced_one() {
-    let stops = |kind, strict_checks| {
-        let request = DeployProject { allow_edited_migrations: true, strict_checks, ..DeployProject::default() };
-        !obstacles(with_edited_migration(kind), &request).is_empty()
-    };
-    let kinds = [Kind::Unspecified, Kind::Displaced, Kind::Missing];
-    assert_eq!(kinds.map(|kind| stops(kind, false)), [false, false, true]);
-    assert_eq!(kinds.map(|kind| stops(kind, true)), [false, true, true]);
+fn only_a_plain_edit_can_be_allowed() {
+    let by_flag = DeployProject { allow_edited_migrations: true, ..DeployProject::default() };
+    let by_wildcard = DeployProject { allowed_losses: vec!["*".into()], ..DeployProject::default() };
+    for request in [by_flag, by_wildcard] {
+        let stops = |kind| !obstacles(with_edited_migration(kind), &request).is_empty();
+        let kinds = [Kind::Unspecified, Kind::Displaced, Kind::Missing, Kind::OtherSchema];
+        assert_eq!(kinds.map(stops), [false, true, true, true]);
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Brings one machine to a revision that has deferred it. The machine first gets the dry runs that the revision's
 //! submission could not make.
 
-use telegraft_project::{Change, catch_up};
+use telegraft_project::{Change, catch_up, losses::remove_examples};
 use telegraft_proto::v1::{DeployProject, Revision};
 use tonic::Status;
 
@@ -49,7 +49,6 @@ impl ClusterApi {
         self.fence(machine).await?;
         let allowances = DeployProject {
             allow_edited_migrations: revision.allow_edited_migrations,
-            strict_checks: revision.strict_checks,
             allowed_losses: revision.allowed_losses.clone(),
             ..DeployProject::default()
         };
@@ -57,7 +56,12 @@ impl ClusterApi {
         for _ in 0..PLANS_MAX {
             let observed = self.observe(project, &selectors).await?;
             let mut plan = catch_up(revision, history, &observed, machine);
-            self.run_trials(&mut plan, &|_| {}).await?;
+            self.run_trials(&mut plan, &allowances.allowed_losses, &|_| {}).await?;
+            // The revision stores the reason of a refusal.
+            for report in plan.trials.iter_mut().flat_map(|trial| &mut trial.reports) {
+                remove_examples(&mut report.data_losses);
+                report.value_changes.clear();
+            }
             plan.evaluate_trials(&allowances);
             if !plan.obstacles.is_empty() {
                 return Err(CatchUpError::Refused(plan.obstacles.join("\n")));

@@ -139,10 +139,12 @@ impl Driver for DirectDriver<'_> {
         let api = self.api();
         if let Some(from_digest) = rollback_source(api, &step, observed).await? {
             if Selector(&step.target).is_prefix() {
-                let request = RevertMachines { machines: step.target, from_digest, discard_since_activation: false };
+                let request = RevertMachines { machines: step.target, from_digest, ..RevertMachines::default() };
                 return call!(api, CHANGE_TIMEOUT, RolloutsClient.revert(request)).map(Some);
             }
-            let request = RollbackModule { machine: step.target, from_digest, discard_since_activation: false };
+            let allowed_losses = self.direct.revision.allowed_losses.clone();
+            let request =
+                RollbackModule { machine: step.target, from_digest, allowed_losses, discard_since_activation: false };
             return call!(api, LONG_TIMEOUT, ModulesClient.rollback(request)).map(|_| None);
         }
         self.direct.upload(&step).await?;

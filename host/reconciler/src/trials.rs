@@ -3,7 +3,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use telegraft_project::Plan;
+use telegraft_project::{
+    Plan,
+    losses::{NOT_TRIED, is_allowed, not_tried_advice},
+};
 use telegraft_proto::v1::{DryRunReport, TryModule, modules_client::ModulesClient};
 use tonic::Status;
 
@@ -14,20 +17,33 @@ use crate::{
 
 impl ClusterApi {
     /// Makes the dry runs of a plan, with the modules that the cluster has. A dry run that cannot be made becomes an
-    /// obstacle. `report_progress` receives a line for people before each one.
+    /// obstacle, unless the `allowed` losses accept that. `report_progress` receives a line for people before each one.
     ///
     /// # Errors
     ///
     /// Fails if a machine does not answer.
-    pub async fn run_trials(&self, plan: &mut Plan, report_progress: &(dyn Fn(String) + Sync)) -> Result<(), Status> {
+    pub async fn run_trials(
+        &self,
+        plan: &mut Plan,
+        allowed: &[String],
+        report_progress: &(dyn Fn(String) + Sync),
+    ) -> Result<(), Status> {
         for trial in &mut plan.trials {
             while let Some(request) = trial.next_request() {
                 report_progress(format!("dry run on {}", request.machine));
                 match self.dry_run(&request, &Bytes::new()).await {
                     Ok(report) => trial.reports.push(report),
                     Err(status) if is_transient(&status) && !is_halted(&status) => return Err(status),
+                    Err(status) if reason(&status) == "TRIAL_FAILED" && is_allowed(allowed, NOT_TRIED) => {
+                        plan.notes.push(format!("not tried on {}", status.message()));
+                        trial.skip_machine();
+                    }
                     Err(status) => {
-                        plan.obstacles.push(status.message().to_owned());
+                        let may_be_allowed = reason(&status) == "TRIAL_FAILED";
+                        let advice = if may_be_allowed { format!("\n  {}", not_tried_advice()) } else { String::new() };
+                        plan.obstacles.push(format!("{}{advice}", status.message()));
+                        // No report stands for the machines that are left.
+                        trial.machines.truncate(trial.reports.len());
                         break;
                     }
                 }

@@ -256,7 +256,7 @@ async fn an_empty_machine_gets_its_module_later_and_a_new_one_is_rolled_out(clos
         .await?;
     until("the module", PATIENCE, async || Ok(write(closed, 1, ADMIN, insert("p/1")).await??)).await?;
 
-    let rolled = closed.json(1, ADMIN, "template set p/* --module FOLDER/2.wasm").await?;
+    let rolled = closed.json(1, ADMIN, "template set p/* --module FOLDER/2.wasm --allow-edited-migrations").await?;
     ensure!(rolled["template"]["module"]["version"] == "2.0.0" && rolled["rollout"]["state"] == "done", "{rolled}");
     write(closed, 3, ADMIN, insert("p/2")).await??;
     for machine in ["p/1", "p/2"] {

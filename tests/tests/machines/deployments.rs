@@ -123,13 +123,14 @@ async fn machines_take_turns_if_there_is_space_for_one_migration_at_a_time() -> 
     cluster.start_all().await?;
     let init = "CREATE TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 30) \
                 SELECT hex(zeroblob(50000)) AS v FROM n";
-    let filled = Probe { init, ..PROBE }.build()?;
+    let first = Probe { init, ..PROBE };
+    let filled = first.build()?;
     cluster.install(&filled).await?;
     let host = cluster.client(1)?.clone();
     let file = project(&cluster, &filled)? + "/app.wasm";
     at(&host, &["--json", "machine", "create", "other"]).await?.json()?;
     at(&host, &["--json", "module", "activate", &file, "--machine", "other"]).await?.json()?;
-    project(&cluster, &Probe { schema: 2, init: "", ..PROBE }.build()?)?;
+    project(&cluster, &Probe { schema: 2, init: "", ..PROBE }.build_after(&first)?)?;
     let ran = at(&host, &["module", "activate", &file, "--machine", "*"]).await?;
     ensure!(ran.code == 0, "{ran:?}");
     cluster.passed()
@@ -157,7 +158,7 @@ async fn neither_migrations_nor_digests_need_a_host_whose_disk_has_stalled() -> 
         Ok(())
     })
     .await?;
-    at(&host, &["--json", "module", "activate", &digest]).await?.json()?;
+    at(&host, &["--json", "module", "activate", &digest, "--allow-edited-migrations"]).await?.json()?;
     ensure!(!cluster.host(leader)?.output()?.contains("may still be compiling"), "the host was waited for");
     cluster.host(stalled)?.disk()?.resume()?;
     cluster.wait_for_agreement().await?;

@@ -58,7 +58,7 @@ async fn a_large_machine_is_migrated_backed_up_and_shrunk_while_it_serves() -> R
     let index = Probe { version: "2.0.0", schema: 2, init: "CREATE INDEX by_v ON t(v)", ..PROBE };
     ensure!(write(&host, RUN, index.init).await.is_err(), "it needs more steps than a write has");
     let file = folder.join("index.wasm").display().to_string();
-    fs::write(&file, index.build()?)?;
+    fs::write(&file, index.build_after(&PROBE)?)?;
     let tried = run(&format!("module activate {file} --dry-run")).await?;
     ensure!(tried.code == 0 && tried.stdout.contains("writes to this machine will wait about"), "{tried:?}");
     run(&format!("--json module activate {file}")).await?.json()?;

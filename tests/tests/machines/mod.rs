@@ -213,7 +213,13 @@ async fn rollback(host: &HostClient, discard_since_activation: bool) -> Result<R
 async fn rollback_from(host: &HostClient, discard_since_activation: bool, from: &str) -> Result<RolledBack, Status> {
     let begun = Instant::now();
     loop {
-        let message = RollbackModule { discard_since_activation, from_digest: from.to_owned(), ..Default::default() };
+        let allowed_losses = vec!["*".to_owned()];
+        let message = RollbackModule {
+            discard_since_activation,
+            from_digest: from.to_owned(),
+            allowed_losses,
+            ..Default::default()
+        };
         let mut request = Request::new(message);
         request.set_timeout(PATIENCE);
         match host.modules().rollback(request).await.map(tonic::Response::into_inner) {

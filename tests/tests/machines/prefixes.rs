@@ -20,8 +20,10 @@ impl Venues {
     async fn create() -> Result<Self> {
         let this = Self(Cluster::start().await?);
         let other = Probe { name: "other", init: "CREATE TABLE t(k INTEGER PRIMARY KEY, v TEXT, more TEXT)", ..PROBE };
-        for (file, module) in [("1.wasm", PROBE), ("2.wasm", UNIQUE), ("other.wasm", other)] {
-            fs::write(this.0.folder()?.join(file), module.build()?)?;
+        for (file, module) in
+            [("1.wasm", PROBE.build()?), ("2.wasm", UNIQUE.build_after(&PROBE)?), ("other.wasm", other.build()?)]
+        {
+            fs::write(this.0.folder()?.join(file), module)?;
         }
         for (name, replicas, rows) in VENUES {
             this.json(&format!("machine create {name} --replicas {replicas} --module FOLDER/1.wasm"), 0).await?;

@@ -8,6 +8,7 @@ mod deploys;
 mod dev;
 mod file_keeping;
 mod files;
+mod gate;
 mod halts;
 mod migrations;
 mod pages;

@@ -22,11 +22,11 @@ fn lease_of(module: &str) -> Value {
     json!({ "module": module, "alarms": 1, "alarm_names": ["lease"], "results": 0, "handlers": [] })
 }
 
-/// A strict project whose machines run `beacon`. Only the second one has an alarm. The project's module is then replaced
+/// A project whose machines run `beacon`. Only the second one has an alarm. The project's module is then replaced
 /// by `probe`.
 async fn desk_with_lease() -> Result<Desk> {
     let desk = Desk::start(1).await?;
-    fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nchecks = 'strict'\nmachines.'t/*'.module = 'a.wasm'")?;
+    fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nmachines.'t/*'.module = 'a.wasm'")?;
     fs::write(desk.0.file("a.wasm"), BEACON)?;
     desk.deploy("").await?;
     for name in ["t/1", "t/2"] {
@@ -48,39 +48,45 @@ async fn warns(desk: &Desk, line: &str, words: &str) -> Result<()> {
 async fn activations_rollouts_and_rollbacks_name_the_alarms_that_another_module_gets() -> Result<()> {
     let desk = desk_with_lease().await?;
     let activate = "module activate FOLDER/a.wasm --machine";
+    let accept = "--allow-data-loss pending-work";
     for machines in ["t/2", "t/*"] {
-        warns(&desk, &format!("{activate} {machines} --dry-run"), FROM_BEACON).await?;
-        let ran = desk.0.run(1, ADMIN, &format!("{activate} {machines} --refuse-data-loss")).await?;
-        refused(&ran, &["nothing was changed", "t/2: probe", FROM_BEACON, "--allow-data-loss pending-work"])?;
+        warns(&desk, &format!("{activate} {machines} --dry-run {accept}"), FROM_BEACON).await?;
     }
-    assert_eq!(desk.run(&format!("{activate} t/2 --dry-run")).await?["pending_work"], lease_of("beacon"));
+    // Scripts of 0.6.0 ask for the refusal.
+    refused(&desk.0.run(1, ADMIN, &format!("{activate} t/2 --refuse-data-loss")).await?, &[FROM_BEACON, accept])?;
+    assert_eq!(desk.run(&format!("{activate} t/2 --dry-run {accept}")).await?["pending_work"], lease_of("beacon"));
     assert_eq!(desk.run(&format!("{activate} t/1 --dry-run")).await?.get("pending_work"), Some(&Value::Null));
 
-    warns(&desk, &format!("{activate} t/2"), FROM_BEACON).await?;
-    warns(&desk, "module rollback --machine t/2", "beacon takes over 1 pending alarm (lease) from probe").await?;
-    let confirmed = desk.run(&format!("{activate} t/2 --allow-data-loss pending-work")).await?;
+    warns(&desk, &format!("{activate} t/2 {accept}"), FROM_BEACON).await?;
+    let rollback = format!("module rollback {accept} --machine");
+    warns(&desk, &format!("{rollback} t/2"), "beacon takes over 1 pending alarm (lease) from probe").await?;
+    let confirmed = desk.run(&format!("{activate} t/2 {accept}")).await?;
     assert_eq!(confirmed["pending_work"], lease_of("beacon"));
     assert_eq!(desk.run(&format!("{activate} t/2")).await?["pending_work"], Value::Null);
-    assert_eq!(desk.run("module rollback --machine t/2").await?["pending_work"], lease_of("probe"));
+    assert_eq!(desk.run(&format!("{rollback} t/2")).await?["pending_work"], lease_of("probe"));
 
-    warns(&desk, &format!("{activate} t/*"), "in t/2, the active module takes over 1 pending alarm from").await?;
-    let reverted = desk.run("module rollback --machine t/*").await?;
+    warns(&desk, &format!("{activate} t/* {accept}"), "in t/2, the active module takes over 1 pending alarm from")
+        .await?;
+    let reverted = desk.run(&format!("{rollback} t/*")).await?;
     assert_eq!(reverted["pending_work"], json!([{ "machine": "t/2", "alarms": 1, "results": 0 }]));
     desk.0.cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_strict_project_gives_alarms_to_another_module_only_if_that_is_confirmed() -> Result<()> {
+async fn a_project_gives_alarms_to_another_module_only_if_that_is_confirmed() -> Result<()> {
     let desk = desk_with_lease().await?;
     let words = ["nothing was changed", "t/2: probe", FROM_BEACON, "--allow-data-loss pending-work"];
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &words)?;
     warns(&desk, "deploy FOLDER --allow-data-loss pending-work", FROM_BEACON).await?;
-    warns(&desk, "deploy FOLDER --rollback", "takes over 1 pending alarm (lease) from probe").await?;
+    warns(
+        &desk,
+        "deploy FOLDER --rollback --allow-data-loss pending-work",
+        "takes over 1 pending alarm (lease) from probe",
+    )
+    .await?;
 
     // The machines know both names now, so no migration runs, and the first machine has no alarm.
     refused(&desk.0.run(1, ADMIN, "deploy FOLDER").await?, &words)?;
-    fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nmachines.'t/*'.module = 'a.wasm'")?;
-    warns(&desk, "deploy FOLDER", FROM_BEACON).await?;
     desk.0.cluster.passed()
 }
 

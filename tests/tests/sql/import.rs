@@ -167,7 +167,7 @@ async fn a_module_takes_the_schema(host: &HostClient, folder: &Path) -> Result<(
         &["takes the schema as it is", "created the machine main"],
     )?;
     write(host, RUN, "UPDATE t SET v = v || 'y'").await?;
-    has(&shell(host, folder, "telegraft module activate newer.wasm").await?, 0, &[])?;
+    has(&shell(host, folder, "telegraft module activate newer.wasm --allow-edited-migrations").await?, 0, &[])?;
     ensure!(value(host, "main", "SELECT v || (SELECT count(*) FROM more) FROM t").await? == "xy0");
 
     let newer = async |rest: &str| import(&format!("--module newer.wasm --machine new {rest}")).await;

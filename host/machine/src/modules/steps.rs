@@ -13,6 +13,7 @@ use telegraft_ports::{CallAbort, Cause, MachineFault};
 use telegraft_proto::internal::{RevisionTurn, RolloutStep, TakenStep, command::Body, taken_step::Outcome};
 use telegraft_raft::Index;
 
+use super::activations::activations;
 use crate::{
     core::{
         Core,
@@ -154,6 +155,12 @@ impl Core {
             _ => StepPlan::Record(row(Outcome::Unchanged)),
         })
     }
+}
+
+/// Whether the active module was activated by the rollout of this step.
+pub(crate) fn is_activated_by(conn: &Connection, step: &RolloutStep) -> Result<bool, MachineFault> {
+    let (_, row) = read_fence_and_row(conn, step)?;
+    Ok(activations(conn)?.first().is_some_and(|newest| newest.at == row.activation))
 }
 
 /// The reply to a step. It begins with the `reply` of the activation or the rollback, whose fields have other numbers.

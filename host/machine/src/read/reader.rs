@@ -10,7 +10,7 @@ use std::{
 use parking_lot::Mutex;
 use telegraft_ports::{Cancellation, Cause, Code, Digest, MachineFault, ModuleStore, Opaque, Outcome, Queries};
 use telegraft_proto::{
-    internal::{Caller, Remove},
+    internal::{Caller, Remove, RolloutStep},
     route,
     v1::{PendingWork, RemovedModules},
 };
@@ -22,7 +22,7 @@ use super::short::{Read, ReadAnswer, ShortReads};
 use crate::{
     agree::state_digest,
     load::load,
-    modules::{activations, catalog, remove},
+    modules::{activations, catalog, remove, steps},
     options::MachineOptions,
     state::{
         active::{ActiveModule, engine_mismatch},
@@ -193,6 +193,15 @@ impl MachineReader {
             Some(digest) => catalog::module(database.host(), &digest),
             None => Ok(None),
         })
+    }
+
+    /// Whether the active module was activated by the rollout of this step.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn is_activated_by(&self, step: &RolloutStep) -> Result<bool, MachineFault> {
+        self.read(|database, _| steps::is_activated_by(database.host(), step))
     }
 
     /// The work that a module with this name would take over if it were activated now. `None` if there is none, or if

@@ -7,7 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_ports::MachineFault;
 use telegraft_proto::v1::{DataLoss, EditedMigration, PendingWork, ValueChange};
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, Image, TableEvent, on_large_stack};
@@ -15,18 +14,15 @@ use telegraft_wasm::{Compiler, Inspection};
 
 use super::{
     candidate::{self, Activation, Candidate},
+    code_comparison::ComparedModule,
     copy::{leave_free, open_unsynced},
     data_loss,
-    edited_migrations::{FirstEdit, MigrationComparison},
-    guest_tables::migration_names,
-    missing_migration_cache::{MigrationCheck, MissingMigrationCache},
+    edited_migrations::MigrationComparison,
     setup::{Trial, TrialError, TrialFolder, check_not_stopped},
 };
 use crate::{
-    ModuleRecord,
     apply::machine::SqliteMachine,
     options::MachineOptions,
-    read::reader::MachineReader,
     state::{keeper::StateKeeper, schema::DATABASE_FILE},
 };
 
@@ -58,15 +54,6 @@ pub struct DryRun {
     /// Whether the module has the active one's name and schema version, but lacks one of its named migrations. Other
     /// machines may have recorded that name, even if this one has not.
     pub lacks_active_migration: bool,
-}
-
-/// Whether the machine has recorded the name of any migration of this module.
-///
-/// # Errors
-///
-/// If the machine cannot be read.
-pub fn has_named_migrations(live: &MachineReader, module: &str) -> Result<bool, MachineFault> {
-    live.read(|database, _| Ok(!migration_names(database.host(), module).is_empty()))
 }
 
 /// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `reserve_bytes` free.
@@ -114,6 +101,22 @@ impl Trial<'_> {
     ///
     /// If there is no report: see [`TrialError`]. An activation that would be refused is a report, not an error.
     pub fn dry_run(&self, candidate: &Candidate) -> Result<DryRun, TrialError> {
+        let tried = self.run_on_copy(candidate)?;
+        let _span = tracing::info_span!("trial").entered();
+        let Inspection { digest, name, schema, .. } = &tried.inspection;
+        let prepared = self.compiler.prepare(digest, || Ok(candidate.bytes.to_vec()))??;
+        let module = ComparedModule { digest: *digest, name, schema: *schema, returns: candidate.returns };
+        let edit = self.find_edited_migration(&module, &prepared, &self.recorded_migrations(name)?)?;
+        let lacks_active_migration = self.lacks_active_migration(candidate, &tried.inspection)?;
+        Ok(DryRun { edited: edit.migration, edited_parameters: edit.parameters, lacks_active_migration, ..tried })
+    }
+
+    /// Like [`Trial::dry_run`], but does not compare the module's migrations with those that have run.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Trial::dry_run`].
+    pub fn run_on_copy(&self, candidate: &Candidate) -> Result<DryRun, TrialError> {
         let _span = tracing::info_span!("trial").entered();
         let started_at = Instant::now();
         let inspection = self.compiler.inspect(&candidate.bytes)?;
@@ -130,9 +133,6 @@ impl Trial<'_> {
         check_not_stopped(self.stop)?;
         let pending_work = reader.pending_work_for(&inspection.name)?;
         drop(reader);
-        let recorded = migration_names(machine.core().conn()?, &inspection.name);
-        let edit = self.find_edited_migration(candidate, &inspection, &recorded, &folder)?;
-        let lacks_active_migration = self.lacks_active_migration(candidate, &inspection)?;
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
         let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
@@ -143,53 +143,12 @@ impl Trial<'_> {
             database_bytes,
             copy_time,
             compile_time,
-            edited: edit.migration,
-            edited_parameters: edit.parameters,
+            edited: None,
+            edited_parameters: None,
             data_losses,
             value_changes: Vec::new(),
             pending_work,
-            lacks_active_migration,
-        })
-    }
-
-    /// The name of a migration that the machine has run, and that the module lacks, as that of another branch does.
-    /// `load` returns the module's bytes, and `returns` is that of its activation.
-    ///
-    /// The machine itself would activate such a module unless `init` runs and refuses. This check copies no data, and
-    /// runs no module unless the machine has recorded names and the `cache` lacks the result.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Trial::dry_run`].
-    pub fn missing_migration(
-        &self,
-        module: &ModuleRecord,
-        returns: bool,
-        cache: &MissingMigrationCache,
-        load: impl FnOnce() -> Result<Vec<u8>, MachineFault>,
-    ) -> Result<Option<String>, TrialError> {
-        let Some(active) = self.live.active().filter(|active| active.record.digest != module.digest) else {
-            return Ok(None);
-        };
-        let recorded = self.live.read(|database, _| Ok(migration_names(database.host(), &module.name)))?;
-        let is_refused_as_older = !returns && recorded.keys().any(|number| *number > module.schema);
-        if recorded.is_empty() || is_refused_as_older {
-            return Ok(None);
-        }
-        let check = MigrationCheck {
-            candidate: module.digest,
-            active: active.record.digest,
-            limits: active.limits,
-            returns,
-            recorded,
-        };
-        cache.get_or_find(check, |check| -> Result<Option<String>, TrialError> {
-            let prepared = self.compiler.prepare(&module.digest, load)??;
-            let folder = TrialFolder::new(self.folder)?;
-            let comparison = MigrationComparison::new(&active, &folder, self.stop);
-            let continues_active = !returns && active.record.name == module.name;
-            let missing = comparison.first_missing(&prepared, module.schema, &check.recorded, continues_active)?;
-            Ok(missing.map(|missing| missing.name))
+            lacks_active_migration: false,
         })
     }
 
@@ -206,38 +165,6 @@ impl Trial<'_> {
         let folder = TrialFolder::new(self.folder)?;
         let comparison = MigrationComparison::new(&active, &folder, self.stop);
         comparison.lacks_active_name(&prepared)
-    }
-
-    /// The first migration of the active module that a later version has changed, or that a return to an earlier version
-    /// wrongly undoes, or else one that the candidate lacks. The machine has `recorded` these names of migrations.
-    fn find_edited_migration(
-        &self,
-        candidate: &Candidate,
-        inspection: &Inspection,
-        recorded: &BTreeMap<u32, String>,
-        folder: &TrialFolder,
-    ) -> Result<FirstEdit, TrialError> {
-        let Some(active) = self.live.active().filter(|active| active.record.digest != inspection.digest) else {
-            return Ok(FirstEdit::default());
-        };
-        let lowers_schema = inspection.schema < active.record.schema;
-        let is_comparable = active.record.name == inspection.name && lowers_schema == candidate.returns;
-        if !is_comparable && recorded.is_empty() {
-            return Ok(FirstEdit::default());
-        }
-        let prepared = self.compiler.prepare(&inspection.digest, || Ok(candidate.bytes.to_vec()))??;
-        let comparison = MigrationComparison::new(&active, folder, self.stop);
-        if is_comparable && !candidate.returns {
-            return comparison.first_edited(&prepared, inspection.schema, recorded);
-        }
-        let mut migration = None;
-        if is_comparable {
-            migration = comparison.first_undone(&prepared, inspection.schema, recorded)?;
-        }
-        if migration.is_none() {
-            migration = comparison.first_missing(&prepared, inspection.schema, recorded, false)?;
-        }
-        Ok(FirstEdit { migration, parameters: None })
     }
 }
 

@@ -3,6 +3,7 @@
 //! upload, the activation) at the indexes that they would have. Nothing is simulated, and nothing is replicated.
 //!
 //! - [`Trial::dry_run`]: the activation on a copy of the live state; [`dry_run_on_empty`] needs no machine.
+//! - [`Trial::compare_code`]: the migrations and the service of a module beside those of the active one, without a copy.
 //! - [`Trial::migration_size`]: the disk space that such an activation needs.
 //! - [`Trial::dry_run_statement`]: an operator's statement on such a copy.
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
@@ -22,9 +23,11 @@
 
 mod candidate;
 mod changes;
+mod code_comparison;
 mod copy;
 mod data_loss;
 mod dry_run;
+mod edit_cache;
 mod edited_migrations;
 mod effect_differences;
 mod explain;
@@ -33,7 +36,6 @@ mod import;
 mod lineage;
 mod live_check;
 mod migration_size;
-mod missing_migration_cache;
 mod offline;
 mod past;
 mod rehearse;
@@ -48,11 +50,12 @@ pub use telegraft_sqlite::SpaceDemand;
 
 pub use self::{
     candidate::{Activation, Candidate},
-    dry_run::{DryRun, dry_run_on_empty, has_named_migrations},
+    code_comparison::{CodeComparison, has_named_migrations, would_migrate},
+    dry_run::{DryRun, dry_run_on_empty},
+    edit_cache::EditCache,
     explain::CallExplanation,
     import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
     live_check::{LiveCheck, StaleRead},
-    missing_migration_cache::MissingMigrationCache,
     offline::{OfflineMachine, ReplayedEntries},
     past::ENTRIES_PER_TRANSACTION,
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},

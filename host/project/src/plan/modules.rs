@@ -19,7 +19,7 @@ use crate::{
     observed::ObservedMachine,
     steps::Change,
     text::{list_names, printable, short_digest},
-    trials::Trial,
+    trials::{Trial, allowed_losses},
 };
 
 fn digest_of(module: Option<&ModuleInfo>) -> &str {
@@ -53,6 +53,26 @@ impl<'a> Planner<'a> {
     /// Whether the revision goes back to earlier modules, so that their activations may run downgrades.
     fn returns_to_earlier_modules(&self) -> bool {
         matches!(self.revision.kind(), Kind::Rollback | Kind::Return)
+    }
+
+    /// The losses that the revision's activations accept.
+    fn allowed_losses(&self) -> Vec<String> {
+        let Revision { allowed_losses: named, allow_edited_migrations, for_dev, .. } = self.revision;
+        allowed_losses(named, *allow_edited_migrations, *for_dev)
+    }
+
+    /// The losses that the revision's rollout for a prefix accepts. A cluster that is being upgraded cannot store any.
+    fn allowed_losses_of_rollout(&mut self, machines: &str) -> Vec<String> {
+        let allowed = self.allowed_losses();
+        if ClusterFeature::RolloutLosses.is_enabled_at(self.observed.level) {
+            return allowed;
+        }
+        if !allowed.is_empty() && !self.revision.for_dev {
+            self.plan.obstacles.push(format!(
+                "{machines}: a rollout can accept losses only when all hosts run this version: finish the upgrade first"
+            ));
+        }
+        Vec::new()
     }
 
     /// Plans the modules of all machines and templates.
@@ -188,7 +208,7 @@ impl<'a> Planner<'a> {
             if !machine.downgrades {
                 continue;
             }
-            let Some(earlier) = self.missed_downgrade(name, active) else { continue };
+            let Some((missed, earlier)) = self.missed_downgrade(name, active) else { continue };
             if earlier.digest == module.digest && self.returns_to_earlier_modules() {
                 // The ordinary activation of `module` is that downgrade already.
                 continue;
@@ -198,6 +218,7 @@ impl<'a> Planner<'a> {
                 digest: earlier.digest.clone(),
                 returns: true,
                 expected_index: Some(active.activated_index),
+                allowed_losses: [self.allowed_losses(), missed.allowed_losses.clone()].concat(),
                 ..ActivateModule::default()
             };
             let text = format!(
@@ -209,14 +230,15 @@ impl<'a> Planner<'a> {
             self.add_trial(name, name, earlier, vec![name.to_owned()], Some(machine));
             if let Some(trial) = self.plan.trials.last_mut() {
                 trial.request.returns = true;
+                trial.allowed_earlier.clone_from(&missed.allowed_losses);
             }
             self.downgraded.insert(name);
         }
     }
 
     /// The module to which a machine should have been downgraded from its `active` one, by a rollback or a return that
-    /// it has missed. If there are several, the one with the lowest schema version.
-    fn missed_downgrade(&self, name: &str, active: &ModuleInfo) -> Option<&'a DeployedModule> {
+    /// it has missed, with that revision. If there are several, the one with the lowest schema version.
+    fn missed_downgrade(&self, name: &str, active: &ModuleInfo) -> Option<(&'a Revision, &'a DeployedModule)> {
         let has_active = |one: &&Revision| module_for(one, name).is_some_and(|module| module.digest == active.digest);
         let last_with_active = self.history.iter().find(has_active)?.number;
         // A downgrade deletes data. Once an operator has canceled the revision that owed it, a deployment must not run
@@ -228,9 +250,10 @@ impl<'a> Planner<'a> {
         let lower = returns.filter_map(|revision| {
             let module = module_for(revision, name)?;
             let described = entry(revision, &module.machines)?.module.as_ref()?;
-            (described.name == active.name && described.schema < active.schema).then_some((described.schema, module))
+            (described.name == active.name && described.schema < active.schema)
+                .then_some((described.schema, (revision, module)))
         });
-        lower.min_by_key(|(schema, _)| *schema).map(|(_, module)| module)
+        lower.min_by_key(|(schema, _)| *schema).map(|(_, missed)| missed)
     }
 
     /// Plans the activation of a module on one machine, with its dry run, unless the machine has that module or is
@@ -256,6 +279,7 @@ impl<'a> Planner<'a> {
             // The index of the downgrade's activation is not known yet.
             expected_index: (!self.downgraded.contains(name))
                 .then(|| active.map_or(0, |active| active.activated_index)),
+            allowed_losses: self.allowed_losses(),
             ..ActivateModule::default()
         };
         self.add_step(
@@ -297,11 +321,9 @@ impl<'a> Planner<'a> {
             let prefix = machines.clone();
             let digest = digest.clone();
             let returns = self.returns_to_earlier_modules();
-            self.add_step(
-                machines,
-                text,
-                Change::RollOut(StartRollout { machines: prefix, digest, returns, ..StartRollout::default() }),
-            );
+            let allowed_losses = self.allowed_losses_of_rollout(machines);
+            let start = StartRollout { machines: prefix, digest, returns, allowed_losses, ..StartRollout::default() };
+            self.add_step(machines, text, Change::RollOut(start));
         }
         // The module is also tried on an empty machine, as the template would create it. `telegraft dev` skips that if
         // it has other dry runs, because it shows a failure of the next new machine soon enough.
@@ -390,7 +412,7 @@ impl<'a> Planner<'a> {
         let is_foreign = !machines.iter().all(|name| project_machines.iter().any(|own| own.covers(name)));
         let target = target.to_owned();
         let has = first.cloned().unwrap_or_default();
-        self.plan.trials.push(Trial { machines, reports: Vec::new(), target, request, first_machine: has, is_foreign });
+        self.plan.trials.push(Trial { machines, target, request, first_machine: has, is_foreign, ..Trial::default() });
     }
 }
 

@@ -56,12 +56,8 @@ impl Plan {
             if let Some(divergence) = trial.diverged_migrations_message(request) {
                 self.obstacles.push(divergence);
                 self.edited.extend(trial.machines);
-            } else if let Some(obstacle) = trial.obstacle().or_else(|| trial.data_loss_message(request)) {
+            } else if let Some(obstacle) = trial.obstacle().or_else(|| trial.loss_message(request)) {
                 self.obstacles.push(obstacle);
-            } else if request.refuse_breaking_changes
-                && let Some(breakage) = trial.breaking_changes_message()
-            {
-                self.obstacles.push(breakage + "\n  if no client needs these any more, add --allow-breaking-changes");
             } else if let Some(step) = self.steps.iter_mut().find(is_own) {
                 trial.add_reports_to(step);
             }
@@ -284,13 +280,14 @@ mod tests {
 
     #[test]
     fn a_breaking_change_is_named_in_its_step_or_as_an_obstacle() {
-        let judged = |refuse_breaking_changes| {
+        let judged = |refuses: bool| {
             let reports =
                 vec![DryRunReport { breaking_changes: vec!["Put is removed".into()], ..DryRunReport::default() }];
             let trials = vec![Trial { machines: vec!["a".into()], target: "a".into(), reports, ..Trial::default() }];
             let steps = vec![Step::new("a", String::new(), Change::Activate(ActivateModule::default()))];
             let mut plan = Plan { trials, steps, ..Plan::default() };
-            plan.evaluate_trials(&DeployProject { refuse_breaking_changes, ..DeployProject::default() });
+            let allowed_losses = if refuses { Vec::new() } else { vec!["breaking-changes".to_owned()] };
+            plan.evaluate_trials(&DeployProject { allowed_losses, ..DeployProject::default() });
             plan
         };
         assert!(judged(false).obstacles.is_empty());

@@ -60,6 +60,9 @@ pub const POSITION_KEY: &str = "position";
 /// Value of [`CAUSE_KEY`] for a rollback without an earlier module.
 pub const ROLLBACK_NOTHING_BEFORE: &str = "ROLLBACK_NOTHING_BEFORE";
 
+/// Value of [`CAUSE_KEY`] for a change of a module that has a loss which its request does not accept.
+pub const LOSS_NOT_ACCEPTED: &str = "LOSS_NOT_ACCEPTED";
+
 /// Value of [`CAUSE_KEY`] for the removal of a module that does not exist.
 pub const REMOVE_UNKNOWN: &str = "REMOVE_UNKNOWN";
 
@@ -412,6 +415,11 @@ impl Refusal {
     /// Whether the machine has rejected the call for a cause of this kind. Its values do not count.
     pub fn is_rejection(&self, cause: &Rejected) -> bool {
         self.metadata.get(CAUSE_KEY).is_some_and(|name| name == cause.name())
+    }
+
+    /// Whether the gate has refused a change of a module.
+    pub fn is_unaccepted_loss(&self) -> bool {
+        self.metadata.get(CAUSE_KEY).is_some_and(|name| name == LOSS_NOT_ACCEPTED)
     }
 
     /// Whether the machine has refused a write because it may have applied it before, and forgotten that.

@@ -73,7 +73,7 @@ async fn active_module(
         }
         (None, Some(bytes)) => {
             let uploaded = upload(connection, bytes, false).await?;
-            let activated = activate(connection, &uploaded.digest, reuse).await?;
+            let activated = activate(connection, &uploaded.digest, reuse, Vec::new()).await?;
             activated.module.ok_or_else(|| Failure::refused("the host did not say which module it activated"))?
         }
         (None, None) => {

@@ -65,7 +65,7 @@ pub async fn run(
             .await
             .map_err(|status| Failure::from_status("creating a machine", &status))?;
         connection.machine = name;
-        activate(&connection, &upload(&connection, greedy.clone(), false).await?.digest, false).await?;
+        activate(&connection, &upload(&connection, greedy.clone(), false).await?.digest, false, Vec::new()).await?;
     }
     let link = Link::new(&cluster.addresses[0], true, CALL_TIMEOUT)?;
     let mut runs = Vec::new();

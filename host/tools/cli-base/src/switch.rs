@@ -47,11 +47,17 @@ struct RecordedSwitch {
 /// # Errors
 ///
 /// Returns the cluster's refusal, or says that the outcome is unknown.
-pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Result<ActivatedModule, Failure> {
+pub async fn activate(
+    connection: &Connection,
+    digest: &str,
+    reuse: bool,
+    allowed_losses: Vec<String>,
+) -> Result<ActivatedModule, Failure> {
     let message = ActivateModule {
         machine: connection.machine.clone(),
         digest: digest.to_owned(),
         reuse,
+        allowed_losses,
         ..ActivateModule::default()
     };
     let call = async { connection.modules().activate(connection.request_within(message, SWITCH_TIMEOUT)).await };
@@ -74,9 +80,15 @@ pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Res
 /// # Errors
 ///
 /// Returns the cluster's refusal, or says that the outcome is unknown.
-pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> Result<RolledBack, Failure> {
+pub async fn roll_back(
+    connection: &Connection,
+    from: &str,
+    discards: bool,
+    allowed_losses: Vec<String>,
+) -> Result<RolledBack, Failure> {
     let machine = connection.machine.clone();
-    let message = RollbackModule { machine, discard_since_activation: discards, from_digest: from.to_owned() };
+    let message =
+        RollbackModule { machine, discard_since_activation: discards, from_digest: from.to_owned(), allowed_losses };
     let call = async { connection.modules().rollback(connection.request_within(message, SWITCH_TIMEOUT)).await };
     let mut operation = Operation::in_machine(&connection.machine, "rolling back", "machine history");
     if !from.is_empty() {

@@ -23,8 +23,8 @@ pub async fn begin(cluster: &Cluster) -> Result<()> {
     let hosts = cluster.clients();
     let file = cluster.folder()?.join("migrated.wasm");
     run(hosts, &["machine", "create", MACHINE, "--replicas", &hosts.len().to_string()]).await?;
-    for module in [PROBE, NEXT] {
-        fs::write(&file, module.build()?)?;
+    for module in [PROBE.build()?, NEXT.build_after(&PROBE)?] {
+        fs::write(&file, module)?;
         run(hosts, &["module", "activate", &file.to_string_lossy(), "--machine", MACHINE]).await?;
     }
     Ok(())

@@ -64,10 +64,12 @@ async fn main() -> Result<()> {
     .await?;
     for ((name, init), schema) in MIGRATIONS.into_iter().zip(2..) {
         fs::write(&file, Probe { schema, init, ..PROBE }.build()?)?;
-        let tried = command(&host, &["module", "activate", &file, "--machine", LARGE, "--dry-run"]).await?;
+        // Each version has only its newest migration.
+        let activation = ["module", "activate", &file, "--machine", LARGE, "--allow-edited-migrations"];
+        let tried = command(&host, &[&activation[..], &["--dry-run"]].concat()).await?;
         command(&host, &["module", "upload", &file, "--machine", LARGE]).await?;
         phase(name, &host, async {
-            command(&host, &["module", "activate", &file, "--machine", LARGE]).await?;
+            command(&host, &activation).await?;
             Ok(json!({ "dry_run_wait_us": tried["wait_us"], "sql_steps": tried["sql_steps"] }))
         })
         .await?;

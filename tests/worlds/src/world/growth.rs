@@ -55,7 +55,7 @@ pub struct Growth<'a> {
 /// Creates the machine, and uploads its second module. Returns the digest of that.
 pub async fn create(operator: &Operator) -> Result<String> {
     fs::write("bulk.wasm", PROBE.build()?)?;
-    fs::write("bulk-copying.wasm", COPYING.build()?)?;
+    fs::write("bulk-copying.wasm", COPYING.build_after(&PROBE)?)?;
     operator.run(&format!("machine create {MACHINE} --module bulk.wasm --replicas 3")).await?;
     let uploaded = operator.insist(&format!("module upload bulk-copying.wasm --machine {MACHINE}")).await?;
     Ok(uploaded["digest"].as_str().context("no digest")?.to_owned())

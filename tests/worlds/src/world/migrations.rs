@@ -53,7 +53,7 @@ impl<'a> Migrations<'a> {
         let deployment = ledger.deploy_line(*new)?;
         operator.insist(&deployment).await?;
         ledger.check(*new).await?;
-        let rollback = format!("{deployment} --rollback");
+        let rollback = format!("{deployment} --rollback --allow-data-loss entries.kind");
         // A machine that begins with the merged list runs the old version's migration last, and so cannot return.
         let is_merge = *old == CENTS;
         if is_merge && stage.one_in(2) {
@@ -110,14 +110,18 @@ impl<'a> Migrations<'a> {
         ledger.finish().await
     }
 
-    /// Deploys a version that would delete a row of only one machine. May then confirm that loss.
+    /// Deploys a version that would delete a row of only one machine, or activates it there. May then confirm that loss.
     pub async fn refuse_loss(&self) -> Result<()> {
         let Self { episode, operator, ledger, .. } = self;
         let stage = episode.stage;
         let machines = ledger.machines();
-        let empty_entry = ledger.add_empty_entry(&machines[stage.draw(|rng| rng.usize(..machines.len()))]).await?;
+        let machine = &machines[stage.draw(|rng| rng.usize(..machines.len()))];
+        let empty_entry = ledger.add_empty_entry(machine).await?;
         let deployment = ledger.deploy_line(LOSSY)?;
-        self.check_refusal(&deployment, "would lose data", self.old).await?;
+        // An activation has no plan, so only the gate can stop it.
+        let activation = format!("module activate {}-lossy/ledger.wasm --machine {machine}", ledger.project);
+        let change = if stage.one_in(2) { &activation } else { &deployment };
+        self.check_refusal(change, "would lose data", self.old).await?;
         stage.occurs(Feature::RefusedDataLoss);
         if stage.one_in(2) {
             operator.insist(&format!("{deployment} --allow-data-loss entries")).await?;
@@ -187,7 +191,7 @@ impl Migrations<'_> {
             Ok(ran)
         };
         let second = stage.until("a refusal does not give its reason", answer).await?;
-        ensure!(!first.is_done && !second.is_done, "a revision that harms data was not refused: {line}");
+        ensure!(!first.is_done && !second.is_done, "a change that harms data was not refused: {line}");
         let count = stage.until("the revisions cannot be listed", count_revisions).await?;
         ensure!(count == count_before, "a refused command has left a revision: {line}");
         let plan = operator.insist(&format!("{} --dry-run", ledger.deploy_line(version)?)).await?;

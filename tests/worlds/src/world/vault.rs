@@ -51,7 +51,7 @@ pub struct Vault<'a> {
 /// Creates the machine, and uploads its second module. Returns the digest of that.
 pub async fn create(operator: &Operator, replicas: u8) -> Result<String> {
     fs::write("vault.wasm", PROBE.build()?)?;
-    fs::write("vault-next.wasm", NEXT.build()?)?;
+    fs::write("vault-next.wasm", NEXT.build_after(&PROBE)?)?;
     operator.run(&format!("machine create {VAULT} --module vault.wasm --replicas {replicas}")).await?;
     let uploaded = operator.insist(&format!("module upload vault-next.wasm --machine {VAULT}")).await?;
     Ok(uploaded["digest"].as_str().context("no digest")?.to_owned())

@@ -1,6 +1,5 @@
 //! `telegraft.v1.Modules`: upload, activation, rollback, removal, trials, listing.
 
-mod breaking;
 mod trial_report;
 
 use bytes::Bytes;
@@ -20,11 +19,10 @@ use telegraft_server_base::refusal::Refusal;
 use telegraft_server_cluster::{
     activations::{
         changes::check_imports,
-        cluster, dry_runs,
+        cluster, dry_runs, gate,
         requests::{self, module_info},
     },
     machines::{first_write::TemplateModule, resolved::ResolvedMachine},
-    modules::trials::missing_migration_refusal,
     requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -94,6 +92,8 @@ impl Modules for Service {
             Some(self.authorize_machine(&requester, Permission::Modules, &first.machine).await?)
         };
         let mut candidate = dry_runs::prepare(&self.machines, &requester, machine.as_ref(), &first).await?;
+        let returns = first.returns;
+        let allowed_losses = first.allowed_losses.clone();
         // This is a future, so the module's bytes are received only when the trial asks for them.
         let candidate = async {
             if !first.stored {
@@ -108,25 +108,15 @@ impl Modules for Service {
         };
         let tried = machine.trials.dry_run(candidate).await?;
         check_imports(&self.host, &tried.inspection).await?;
-        let missing_migration = missing_migration_refusal(&tried);
         let demand = tried.activation.demand;
         let mut report = dry_run_report(tried);
-        if report.refused.is_empty()
-            && let Some(refusal) = missing_migration
-        {
-            report.refused = refusal;
-            report.refused_code = Code::FailedPrecondition.into();
-        }
+        gate::complete_dry_run(&machine, &mut report, returns, &allowed_losses);
         if report.refused.is_empty()
             && let Err(refusal) =
                 machine.readiness.check_space(&machine.reader, &report.name, report.schema, demand).await
         {
             report.refused = refusal.full_message();
             report.refused_code = Code::ResourceExhausted.into();
-        }
-        if let Some(active) = machine.reader.active() {
-            report.breaking_changes =
-                tokio::task::block_in_place(|| breaking::breaking_changes(&active.service.bytes, &report.service));
         }
         Ok(Response::new(report))
     }

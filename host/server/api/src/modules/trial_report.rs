@@ -31,6 +31,8 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
     };
     DryRunReport {
         breaking_changes: Vec::new(),
+        may_break_clients: false,
+        loss_refusal: String::new(),
         digest: inspection.digest.to_string(),
         name: inspection.name,
         version: inspection.version,

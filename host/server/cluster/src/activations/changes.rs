@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{ClusterFeature, command};
-use telegraft_machine::{Limits, ModuleRecord, engine_name, trial::has_named_migrations};
+use telegraft_machine::{Limits, ModuleRecord, engine_name};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit};
 use telegraft_proto::{
     internal::{
@@ -25,6 +25,7 @@ use telegraft_server_replica::{
 use telegraft_wasm::{Compiler, Inspection, Method};
 use tokio::task::spawn_blocking;
 
+use super::gate::ModuleChange;
 use crate::{
     levels::check_feature,
     machines::{inheritance::until_inherited, resolved::ResolvedMachine},
@@ -33,6 +34,8 @@ use crate::{
 
 /// Bytes of a module that one log entry carries.
 const CHUNK_BYTES: usize = 256 << 10;
+/// Number of times that an activation passes the gate, if other activations keep coming between the gate and its entry.
+const GATE_ATTEMPTS_MAX: usize = 3;
 
 /// Refuses a module that none of the cluster's signers has signed. Returns the name of the signer, or `None` if the
 /// cluster has no signers and so takes any module.
@@ -82,6 +85,7 @@ fn check_imports_at(level: u32, imports: &[String]) -> Result<(), Refusal> {
         "telegraft:machine/files" => Some(ClusterFeature::Files),
         "telegraft:machine/replies" | "telegraft:machine/continuity" => Some(ClusterFeature::GeneralServices),
         "telegraft:machine/tokens" => Some(ClusterFeature::ProjectAccess),
+        "telegraft:machine/cancellation" => Some(ClusterFeature::CallCancellation),
         interface if interface.starts_with("wasi:") => Some(ClusterFeature::Wasi),
         _ => None,
     };
@@ -107,7 +111,7 @@ fn check_methods_at(level: u32, methods: &[Method]) -> Result<(), Refusal> {
 /// Like [`check_imports`], for a module of a backup.
 pub async fn check_restored_module(host: &HostState, compiler: &Compiler, bytes: &Bytes) -> Result<(), Refusal> {
     // This is the newest feature that a module can need, so such a cluster can run every module.
-    if host.directory.current().supports(ClusterFeature::Wasi) {
+    if host.directory.current().supports(ClusterFeature::CallCancellation) {
         return Ok(());
     }
     // A module that no host can run does no harm unless it is the active one, which is checked later.
@@ -228,9 +232,9 @@ impl ResolvedMachine {
         Ok(self.change(Body::ModuleChunk(head), self.writes.deadline(timeout)).await?.0)
     }
 
-    /// Activates a module once all hosts have compiled it, if they have the disk space for its migration. A machine
-    /// without limits gets `limits`. Of `options`, only `reuse`, `returns` and `expected_index` are used. Returns the
-    /// activation's index, and the work that the module has taken over from one of another name.
+    /// Activates a module once all hosts have compiled it, if it passes the gate, and they have the disk space for its
+    /// migration. A machine without limits gets `limits`. The `machine` and the `digest` of `options` are not used.
+    /// Returns the activation's index, and the work that the module has taken over from one of another name.
     pub async fn activate_module(
         &self,
         digest: Digest,
@@ -245,51 +249,61 @@ impl ResolvedMachine {
             // This host may not have applied the upload yet.
             self.until_current(self.writes.deadline(timeout)).await?;
         }
-        let mut pending_work = None;
-        // A module that the machine lacks needs no preparation: the machine rejects the activation below.
-        if let Some(module) = self.module(digest)? {
-            self.renew_module(&module, timeout).await?;
-            // Even a module in use may have no compiled code: the code was removed earlier, or the compilers were busy
-            // at its upload.
-            self.readiness.begin_compiling(&self.reader, digest, timeout).await;
-            self.readiness.wait_until_compiled(digest, timeout).await;
-            self.catch_up_for_checks(&module.name, returns, timeout).await?;
-            if let Some(message) = self.trials.missing_migration_message(&module, returns).await? {
-                return Err(Refusal::new(Cause::PreconditionFailed, message));
-            }
+        let entry = Activate { returns, expected_index, ..activation_entry(&self.host, digest, reuse, limits) };
+        let propose = async |entry: Activate| self.change(Body::Activate(entry), self.writes.deadline(timeout)).await;
+        // A module that the machine lacks needs no preparation: the machine rejects its activation.
+        let Some(module) = self.module(digest)? else { return Ok((propose(entry).await?.0, None)) };
+        self.renew_module(&module, timeout).await?;
+        // Even a module in use may have no compiled code: the code was removed earlier, or the compilers were busy at
+        // its upload.
+        self.readiness.begin_compiling(&self.reader, digest, timeout).await;
+        self.readiness.wait_until_compiled(digest, timeout).await;
+        let module = ModuleRecord { reuse, ..module };
+        let change = ModuleChange { module: &module, returns, allowed_losses: &options.allowed_losses };
+        let has_expectations = self.host.directory.current().supports(ClusterFeature::ModuleReturns);
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            // No accepted loss helps if the migration does not fit, so that is found first.
             self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
-            pending_work = self.pending_work_for(&module.name);
+            let clearance = self.pass_gate(&change, timeout).await?;
+            // A reservation may end during a long trial.
+            self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
+            let compared_index = has_expectations.then_some(clearance.activated_index);
+            match propose(Activate { expected_index: expected_index.or(compared_index), ..entry.clone() }).await {
+                Err(refusal)
+                    if refusal.is_rejection(&Rejected::ActivatedMeanwhile { at: 0, expected: 0 })
+                        && expected_index.is_none()
+                        && attempts < GATE_ATTEMPTS_MAX =>
+                {
+                    self.until_current(self.writes.deadline(timeout)).await?;
+                }
+                answer => return Ok((answer?.0, clearance.pending_work)),
+            }
         }
-        let activate = Activate { returns, expected_index, ..activation_entry(&self.host, digest, reuse, limits) };
-        let (index, _) = self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?;
-        Ok((index, pending_work))
     }
 
-    /// Applies the newest records of migrations, alarms and calls before a module with this name is checked. A host that
-    /// stays behind fails only if it knows of named migrations, and never in a return, which may be urgent.
-    async fn catch_up_for_checks(&self, name: &str, returns: bool, timeout: Option<Duration>) -> Result<(), Refusal> {
-        let is_current = self.catch_up(timeout).await.is_ok();
-        if is_current || returns || !read_blocking(|| has_named_migrations(&self.reader, name))? {
-            return Ok(());
+    /// Passes the gate for a `rollback` that this host has planned. Returns the work that it hands over.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::pass_gate`].
+    pub async fn pass_gate_back(
+        &self,
+        rollback: &Rollback,
+        allowed_losses: &[String],
+        timeout: Option<Duration>,
+    ) -> Result<Option<PendingWork>, Refusal> {
+        // Whoever asks for the kept state gives up all that came after it. That state has its own alarms and calls.
+        if rollback.way() == Way::KeptState {
+            return Ok(None);
         }
-        self.until_current(self.writes.deadline(timeout)).await
-    }
-
-    /// The work that a module with this name would take over from a module of another name, as far as this host knows.
-    /// It is only for a warning, so a failed read counts as none.
-    fn pending_work_for(&self, name: &str) -> Option<PendingWork> {
-        read_blocking(|| self.reader.pending_work_for(name)).ok().flatten()
-    }
-
-    /// The work that a rollback to this module hands over. A host that cannot catch up soon reports what it knows.
-    pub async fn pending_work_of_rollback(&self, to: Digest, timeout: Option<Duration>) -> Option<PendingWork> {
-        let name = self.module(to).ok().flatten()?.name;
-        // If the active module is outdated here, the machine rejects the rollback that was planned with it.
-        if self.reader.active()?.record.name == name {
-            return None;
-        }
-        let _ = self.catch_up(timeout).await;
-        self.pending_work_for(&name)
+        // The machine rejects a rollback from another module than the active one, or without one to return to.
+        let leaves_active = self.reader.active().is_some_and(|active| active.record.digest.0 == *rollback.from);
+        let Ok(digest) = Digest::try_from(&*rollback.digest) else { return Ok(None) };
+        let Some(module) = self.module(digest)?.filter(|_| leaves_active) else { return Ok(None) };
+        let change = ModuleChange { module: &module, returns: true, allowed_losses };
+        Ok(self.pass_gate(&change, timeout).await?.pending_work)
     }
 
     /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it
@@ -299,7 +313,9 @@ impl ResolvedMachine {
         from_digest: &str,
         discard: bool,
         timeout: Option<Duration>,
-    ) -> Result<(Digest, Body), Refusal> {
+    ) -> Result<(Digest, Rollback), Refusal> {
+        // The gate must see the module that the entry leaves. A host that stays behind may still be right.
+        let _ = self.catch_up(timeout).await;
         // The active module is read before its predecessor. If an activation comes between the two reads, `from` or
         // `to` differs from what the machine finds when it applies the entry, so the machine rejects the rollback.
         let look_up = || {
@@ -326,7 +342,7 @@ impl ResolvedMachine {
             from: from.map(|from| Bytes::copy_from_slice(&from.0)).unwrap_or_default(),
             ..Rollback::default()
         };
-        Ok((to, Body::Rollback(rollback)))
+        Ok((to, rollback))
     }
 
     /// The module that a rollback from `from` would activate, according to what this host has applied.
@@ -383,6 +399,12 @@ mod tests {
         assert_eq!([1, 2, 3].map(lowest), [Some(9), Some(10), Some(12)]);
         let message = check_imports_at(9, &imports).unwrap_err().message;
         assert!(message.contains("files@0.2.0 needs the feature level 12"), "{message}");
+    }
+
+    #[test]
+    fn a_module_that_cancels_calls_needs_level_14() {
+        let imports = ["telegraft:machine/cancellation@0.2.0".to_owned()];
+        assert!(check_imports_at(13, &imports).is_err() && check_imports_at(14, &imports).is_ok());
     }
 
     #[test]

@@ -9,9 +9,10 @@ use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use telegraft_directory::ClusterFeature;
 use telegraft_machine::{ActiveModule, ModuleRecord, trial::Candidate};
-use telegraft_ports::Digest;
+use telegraft_ports::{Digest, truncate_text};
+use telegraft_project::losses::check_allowed_losses;
 use telegraft_proto::{
-    internal::{ModuleChunk, Remove},
+    internal::{ModuleChunk, Remove, command::Body},
     v1::{
         ActivateModule, ActivatedModule, ModuleInfo, PruneModules, RemoveModule, RemovedModules, RollbackModule,
         RolledBack, UploadedModule,
@@ -33,6 +34,9 @@ use crate::{
     machines::{Machines, initial_config, resolved::ResolvedMachine},
     requester::Requester,
 };
+
+/// Maximum length of the accepted losses in a record of the audit log, in bytes.
+const LOSSES_BYTES_SHOWN_MAX: usize = 512;
 
 /// Lets an upload begin. It counts until the permit is dropped. Returns `None` for an upload by a host, which needs no
 /// permit.
@@ -105,6 +109,7 @@ pub async fn activate(
     request: ActivateModule,
 ) -> Result<(Digest, ActivatedModule), Refusal> {
     machine.check_not_halted()?;
+    let accepted = describe_allowed_losses(&request.allowed_losses)?;
     if request.returns || request.expected_index.is_some() {
         requester.require_feature(ClusterFeature::ModuleReturns, "`returns` and `expected_index`").await?;
     }
@@ -143,7 +148,7 @@ pub async fn activate(
     let machine = &machine.fenced_for(&requester.who).await?;
     let activated = machine.activate_module(digest, &request, requester.host.initial_limits(), requester.timeout);
     let (action, to) = if request.returns { ("module.rollback", "to ") } else { ("module.activate", "") };
-    let detail = format!("{to}{}", machine.module_label(digest)?);
+    let detail = format!("{to}{}{accepted}", machine.module_label(digest)?);
     let (index, pending_work) = requester.audited(action, &request.machine, &detail, activated).await?;
     Ok((digest, ActivatedModule { module: None, index, pending_work }))
 }
@@ -154,19 +159,27 @@ pub async fn roll_back(
     requester: &Requester<'_>,
     request: RollbackModule,
 ) -> Result<(Digest, RolledBack), Refusal> {
-    let RollbackModule { machine: machine_name, discard_since_activation, from_digest } = request;
+    let RollbackModule { machine: machine_name, discard_since_activation, from_digest, allowed_losses } = request;
     machine.check_not_halted()?;
+    let accepted = describe_allowed_losses(&allowed_losses)?;
     let (to, rollback) = machine.plan_rollback(&from_digest, discard_since_activation, requester.timeout).await?;
-    // A kept state brings back its own alarms and calls.
-    let pending_work =
-        if discard_since_activation { None } else { machine.pending_work_of_rollback(to, requester.timeout).await };
+    let pending_work = machine.pass_gate_back(&rollback, &allowed_losses, requester.timeout).await?;
     let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
-    let detail = format!("to {}{discards}", machine.module_label(to)?);
-    let (index, reply) = requester
-        .audited("module.rollback", &machine_name, &detail, machine.change(rollback, requester.deadline()))
-        .await?;
+    let detail = format!("to {}{discards}{accepted}", machine.module_label(to)?);
+    // The trial may have taken longer than a write may.
+    let change = machine.change(Body::Rollback(rollback), machine.writes.deadline(requester.timeout));
+    let (index, reply) = requester.audited("module.rollback", &machine_name, &detail, change).await?;
     let done = RolledBack::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
     Ok((to, RolledBack { index, pending_work, ..done }))
+}
+
+/// Checks the losses that a request accepts, and returns their part of its record in the audit log.
+fn describe_allowed_losses(allowed: &[String]) -> Result<String, Refusal> {
+    check_allowed_losses(allowed).map_err(Refusal::bad_call)?;
+    if allowed.is_empty() {
+        return Ok(String::new());
+    }
+    Ok(format!(", accepting {}", truncate_text(&allowed.join(", "), LOSSES_BYTES_SHOWN_MAX)))
 }
 
 /// Removes one module.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use telegraft_machine::{Limits, MachineReader, ModuleRecord, SettingSource};
+use telegraft_project::losses::ALL_LOSSES;
 use telegraft_proto::{
     internal::{self, ChangeSettings, ModuleChunk, SetLimits, Setting, command::Body},
     v1::{
@@ -170,7 +171,7 @@ impl InitialConfig {
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
         machine.replicate_module(&resolver.directory.replica.writes, &head, self.limits, bytes, timeout).await?;
-        let options = ActivateModule { reuse: record.reuse, ..ActivateModule::default() };
+        let options = ActivateModule { reuse: record.reuse, ..first_activation() };
         machine.activate_module(record.digest, &options, self.limits, timeout).await.map(drop)
     }
 
@@ -211,7 +212,12 @@ impl InitialConfig {
         modules.upload(request_with_identity(host, tokio_stream::iter(parts), timeout)).await?;
         let digest = record.digest.to_string();
         let reuse = record.reuse;
-        let activate = ActivateModule { machine: name.to_owned(), digest, reuse, ..ActivateModule::default() };
+        let activate = ActivateModule { machine: name.to_owned(), digest, reuse, ..first_activation() };
         modules.activate(request_with_identity(host, activate, timeout)).await.map(drop)
     }
+}
+
+/// The options for a new machine's module. It may replace that of a template, whose data nobody has seen yet.
+fn first_activation() -> ActivateModule {
+    ActivateModule { allowed_losses: vec![ALL_LOSSES.to_owned()], ..ActivateModule::default() }
 }

@@ -22,12 +22,12 @@ use telegraft_directory::State;
 use telegraft_machine::{
     BackupLabel, MachineReader, ModuleRecord,
     trial::{
-        self, CallExplanation, Candidate, DryRun, MissingMigrationCache, Rehearsal, RehearsalEvent, Trial, TrialError,
-        TrialFolder,
+        self, CallExplanation, Candidate, CodeComparison, DryRun, EditCache, Rehearsal, RehearsalEvent, Trial,
+        TrialError, TrialFolder,
     },
 };
-use telegraft_ports::{Cancellation, FaultKind, MachineFault, Rejection, free_bytes};
-use telegraft_proto::v1::{TriedRows, edited_migration::Kind};
+use telegraft_ports::{Cancellation, Digest, FaultKind, MachineFault, Rejection, free_bytes};
+use telegraft_proto::v1::TriedRows;
 use telegraft_raft::{Index, Storage};
 use telegraft_server_base::{
     process::tasks::spawn_request_task,
@@ -94,7 +94,7 @@ pub struct TrialWorkspace {
     all_machines_run: AtomicBool,
     /// The module that is being tried on many machines.
     pub dry_run_cache: DryRunCache,
-    missing_migration_cache: MissingMigrationCache,
+    edit_cache: EditCache,
 }
 
 impl TrialWorkspace {
@@ -113,7 +113,7 @@ impl TrialWorkspace {
             machines: Mutex::default(),
             all_machines_run: AtomicBool::new(false),
             dry_run_cache: DryRunCache::default(),
-            missing_migration_cache: MissingMigrationCache::default(),
+            edit_cache: EditCache::default(),
         })
     }
 
@@ -229,38 +229,45 @@ impl Trials {
         Ok(self.run(slot, run).await?)
     }
 
-    /// Why the machine must not get this module: it lacks a migration that the machine has run. `returns` is that of the
-    /// activation. The check copies nothing, so it needs no slot.
-    pub async fn missing_migration_message(
+    /// Compares a module with the active one. That copies nothing, so it needs no slot.
+    pub(crate) async fn compare_code(
         self: &Arc<Self>,
         module: &ModuleRecord,
         returns: bool,
-    ) -> Result<Option<String>, Refusal> {
+    ) -> Result<Option<CodeComparison>, Refusal> {
         let trials = self.clone();
-        let record = module.clone();
-        let find = move || {
-            let Self { host, machine, room, .. } = &*trials;
-            // This host's replica may not have applied the module's upload yet.
-            let load = || {
-                let digest = &record.digest;
-                machine.module_bytes(digest).or_else(|_| module_files(&host.settings.data_dir).bytes(digest))
-            };
-            let trial = Trial { compiler: &room.compiler, live: machine, folder: &room.folder, stop: &|| false };
-            match trial.missing_migration(&record, returns, &room.missing_migration_cache, load) {
-                // A return may be the way out of a full disk.
-                Err(TrialError::Fault(fault)) if returns && fault.kind == FaultKind::NoSpace => Ok(None),
-                missing => missing,
-            }
+        let module = module.clone();
+        let compare = move || {
+            let load = || trials.module_bytes(&module.digest);
+            trials.trial_without_cleanup(&|| false).compare_code(&module, returns, &trials.room.edit_cache, load)
         };
-        let missing = tokio::task::spawn_blocking(find).await.map_err(panicked)?.map_err(refusal_for)?;
-        Ok(missing.map(|migration| describe_missing_migration(&module.name, &migration)))
+        tokio::task::spawn_blocking(compare).await.map_err(panicked)?.map_err(refusal_for)
+    }
+
+    /// Runs the migrations or downgrades to a stored module on a copy. `candidate` has no bytes yet. Waits at most
+    /// `slot_wait` for the slot.
+    pub(crate) async fn try_migration(
+        self: &Arc<Self>,
+        digest: Digest,
+        candidate: Candidate,
+        slot_wait: Duration,
+    ) -> Result<DryRun, Refusal> {
+        let slot = tokio::time::timeout(slot_wait, self.wait_for_slot()).await.map_err(|_| busy())??;
+        let run = move |trials: &Self, gone: &Cancellation| {
+            let candidate = Candidate { bytes: trials.module_bytes(&digest)?.into(), ..candidate };
+            trials.trial_without_cleanup(&|| gone.is_canceled()).run_on_copy(&candidate)
+        };
+        self.run(slot, run).await
+    }
+
+    /// The bytes of a module. This host's replica may not have applied its upload yet, but then the directory has it.
+    fn module_bytes(&self, digest: &Digest) -> Result<Vec<u8>, MachineFault> {
+        self.machine.module_bytes(digest).or_else(|_| module_files(&self.host.settings.data_dir).bytes(digest))
     }
 
     /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
     pub async fn try_statement(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
-        let slot = self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?;
-        let trials = self.clone();
-        tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
+        let slot = self.wait_for_slot().await?;
         let time_us = self.host.clock.now_us();
         let entropy = rand::random();
         let run = move |trials: &Self, gone: &Cancellation| {
@@ -360,6 +367,14 @@ impl Trials {
         Ok(slot)
     }
 
+    /// Like [`Self::acquire_slot`], but waits until the slot is free.
+    async fn wait_for_slot(self: &Arc<Self>) -> Result<OwnedSemaphorePermit, Refusal> {
+        let slot = self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?;
+        let trials = self.clone();
+        tokio::task::spawn_blocking(move || check_space(&trials.host)).await.map_err(panicked)??;
+        Ok(slot)
+    }
+
     /// Runs a trial on a thread of its own, which keeps the slot. The cancellation says that the caller has dropped
     /// this future.
     async fn run<T: Send + 'static>(
@@ -383,23 +398,13 @@ impl Trials {
         if self.room.all_machines_run.load(Relaxed) {
             self.room.clear_compiled();
         }
+        self.trial_without_cleanup(stop)
+    }
+
+    /// Creates a trial of a stored module. A rollout makes one for each machine, and a cleanup reads all machines.
+    fn trial_without_cleanup<'a>(&'a self, stop: trial::StopCheck<'a>) -> Trial<'a> {
         Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
     }
-}
-
-/// Why hosts would refuse the activation that was `tried`, if the module lacks a migration that the machine has run.
-#[must_use]
-pub fn missing_migration_refusal(tried: &DryRun) -> Option<String> {
-    let missing = tried.edited.as_ref().filter(|edit| edit.kind() == Kind::Missing)?;
-    Some(describe_missing_migration(&tried.inspection.name, &missing.name))
-}
-
-/// The refusal of a version of `module` that lacks the recorded `migration`.
-fn describe_missing_migration(module: &str, migration: &str) -> String {
-    format!(
-        "migration {migration:?} of {module} has run, and this version does not have it. Merge the branch that has it, \
-         restore its name, or first roll back to a version from before it"
-    )
 }
 
 /// Refuses a trial on a disk that is nearly full.

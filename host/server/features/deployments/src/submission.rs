@@ -178,7 +178,8 @@ impl Submission<'_> {
         let rehearsal = Rehearsal { keys: &keys, declarations, state };
         let slow_checks = async {
             let credentials = Box::pin(self.check_sign_in_and_files(request, history, plan, rehearsal)).await?;
-            api.run_trials(plan, self.report_progress).await.map_err(|status| refusals::from_status(&status))?;
+            let tried = api.run_trials(plan, &request.allowed_losses, self.report_progress).await;
+            tried.map_err(|status| refusals::from_status(&status))?;
             Ok::<_, Refusal>(credentials)
         };
         let credentials = tokio::select! {

@@ -40,6 +40,7 @@ pub fn summary(state: &State, rollout: &RolloutRecord) -> Rollout {
         unavailable: tally.unavailable,
         first: rollout.first.iter().filter_map(|group| Some(state.machines.get(group)?.name.clone())).collect(),
         turn: rollout.turn,
+        allowed_losses: rollout.allowed_losses.clone(),
         ..Rollout::default()
     }
 }

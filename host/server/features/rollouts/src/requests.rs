@@ -1,13 +1,17 @@
 //! What operators do with rollouts. This file checks the permissions, and decides which module a rollback of a prefix
 //! is from.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use prost::Message as _;
 use telegraft_directory::{
     ClusterFeature, Permission, State, is_same_rollout, prefixes_overlap, unknown_rollout_message,
 };
 use telegraft_ports::truncate_text;
+use telegraft_project::losses::check_allowed_losses;
 use telegraft_proto::{
     Selector,
     internal::{
@@ -37,8 +41,10 @@ const LISTED_MAX: usize = 8;
 
 /// Starts a rollout, or returns the open one that does the same.
 pub async fn start(local: &Machines, requester: &Requester<'_>, request: StartRollout) -> Result<Rollout, Refusal> {
-    let StartRollout { machines, digest, reuse, max_failures, at_once, pause_after_first, returns } = request;
+    let StartRollout { machines, digest, reuse, max_failures, at_once, pause_after_first, returns, allowed_losses } =
+        request;
     permit_prefix(requester, &machines).await?;
+    check_losses(requester, &allowed_losses).await?;
     if returns {
         requester.require_feature(ClusterFeature::ModuleReturns, "rollouts that return to a module").await?;
     }
@@ -49,7 +55,20 @@ pub async fn start(local: &Machines, requester: &Requester<'_>, request: StartRo
     let new = new_record(requester, machines, ClusterModule { reuse, ..module });
     let at_once = if at_once == 0 { new.at_once } else { at_once };
     let deferred = deferred_groups(requester, &new.machines);
-    begin(requester, RolloutRecord { max_failures, at_once, pause_after_first, returns, deferred, ..new }).await
+    begin(
+        requester,
+        RolloutRecord { max_failures, at_once, pause_after_first, returns, deferred, allowed_losses, ..new },
+    )
+    .await
+}
+
+/// Refuses accepted losses that the directory cannot store.
+async fn check_losses(requester: &Requester<'_>, allowed: &[String]) -> Result<(), Refusal> {
+    if allowed.is_empty() {
+        return Ok(());
+    }
+    check_allowed_losses(allowed).map_err(Refusal::bad_call)?;
+    requester.require_feature(ClusterFeature::RolloutLosses, "rollouts that accept losses").await
 }
 
 /// The groups of the machines of a prefix that a rollout leaves out, because it is a step of a revision that defers
@@ -95,8 +114,9 @@ async fn submit(requester: &Requester<'_>, body: Body) -> Result<Rollout, Refusa
 /// Rolls back the machines of a prefix on which a module is active. If the newest rollout of the prefix has that
 /// module, it is the one that is rolled back, unless it would reach machines that no longer have the prefix.
 pub async fn revert(worker: &Worker, requester: &Requester<'_>, request: RevertMachines) -> Result<Rollout, Refusal> {
-    let RevertMachines { machines, from_digest, discard_since_activation: discards } = request;
+    let RevertMachines { machines, from_digest, discard_since_activation: discards, allowed_losses } = request;
     permit_prefix(requester, &machines).await?;
+    check_losses(requester, &allowed_losses).await?;
     let state = worker.directory.current_state(requester.deadline()).await?;
     let newest = state.rollouts.values().rev().find(|rollout| prefixes_overlap(&rollout.machines, &machines));
     let active = worker.survey_all(&machines).await.into_values().filter_map(|machine| machine.module);
@@ -111,13 +131,14 @@ pub async fn revert(worker: &Worker, requester: &Requester<'_>, request: RevertM
             && state.outside_prefix(rollout).next().is_none()
     };
     let Some(rollout) = newest.filter(can_be_rolled_back) else {
-        return begin(requester, RolloutRecord { back, ..new_record(requester, machines, module) }).await;
+        return begin(requester, RolloutRecord { back, allowed_losses, ..new_record(requester, machines, module) })
+            .await;
     };
     let number = rollout.number;
     let state = RolloutState::Running.into();
     let time_us = requester.host.clock.now_us();
-    submit(requester, Body::ChangeRollout(internal::ChangeRollout { number, state, back, max_failures: None, time_us }))
-        .await
+    let change = internal::ChangeRollout { number, state, back, max_failures: None, time_us, allowed_losses };
+    submit(requester, Body::ChangeRollout(change)).await
 }
 
 /// The module from which machines are rolled back, given their `newest` rollout and the modules that are `active` on
@@ -176,10 +197,18 @@ pub async fn change(requester: &Requester<'_>, request: ChangeRollout) -> Result
         permit_renamed_machines(requester, &state, &rollout)?;
     }
     let max_failures = if request.change() == Change::Resume { request.max_failures } else { None };
+    // What a migration may lose says nothing about its downgrade, so a rollback begins with a list of its own.
+    let mut allowed_losses = BTreeSet::from_iter(request.allowed_losses.iter().cloned());
+    if request.change() == Change::Resume {
+        allowed_losses.extend(rollout.allowed_losses.iter().cloned());
+    }
+    let allowed_losses = Vec::from_iter(allowed_losses);
+    check_losses(requester, &allowed_losses).await?;
     let number = request.number;
     let state = to.into();
     let time_us = requester.host.clock.now_us();
-    submit(requester, Body::ChangeRollout(internal::ChangeRollout { number, state, back, max_failures, time_us })).await
+    let change = internal::ChangeRollout { number, state, back, max_failures, time_us, allowed_losses };
+    submit(requester, Body::ChangeRollout(change)).await
 }
 
 /// Refuses a caller that may not change the machines which a rollout has followed to other names.

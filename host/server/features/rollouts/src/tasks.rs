@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::ModuleFiles;
-use telegraft_machine::{ModuleRecord, trial::Candidate};
+use telegraft_machine::ModuleRecord;
 use telegraft_ports::chain;
 use telegraft_proto::{
     Selector,
@@ -19,19 +19,19 @@ use telegraft_proto::{
         RolloutTaskReply, SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task,
         taken_step::Outcome,
     },
+    v1::PendingWork,
 };
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::{
     activations::{
         changes::activation_entry,
-        cluster::{digest_of, read_module_bytes},
-        requests::candidate,
+        cluster::digest_of,
+        gate::{Clearance, ModuleChange},
     },
     machines::{
         DirectoryHandle, Forwarding, MachineResolver, Machines, RunningMachines, inheritance::until_inherited,
         initial_config::effective_limits, resolved::ResolvedMachine,
     },
-    modules::trials::missing_migration_refusal,
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -82,16 +82,12 @@ impl Worker {
         if !directory.wait_until(Instant::now() + CATCH_UP_TIME, |state| state.index >= request.directory_index).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "the host's copy of the directory is behind"));
         }
-        let running = || {
-            let record =
-                directory.current().rollouts.get(&request.number).filter(|one| one.runs_in(request.turn)).cloned();
-            record.ok_or_else(|| Refusal::new(Cause::PreconditionFailed, "the rollout no longer runs"))
-        };
+        let running = || self.running_rollout(request.number, request.turn);
         let outcome = match &request.task {
             Some(Task::Survey(prefix)) => Ok(self.survey(prefix)),
             Some(Task::Compile(_)) => self.compile(&module_of(&*running()?)).await,
             Some(Task::DryRun(group) | Task::Step(group)) => match self.caught_up_machine(*group).await? {
-                None => Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
+                None => Ok(busy_reply()),
                 Some(machine) if matches!(request.task, Some(Task::DryRun(_))) => dry_run(&machine, &*running()?).await,
                 Some(machine) => self.step(&machine, &*running()?).await,
             },
@@ -99,11 +95,23 @@ impl Worker {
         };
         // These failures are the machine's verdict on the module. The driver retries all others.
         match outcome {
-            Err(refusal) if matches!(refusal.cause, Cause::Rejected(_) | Cause::BadModule | Cause::TrialNoSpace) => {
+            Err(refusal) if refusal.is_unaccepted_loss() => match refusal.cause {
+                // The host's slot for trials is taken.
+                Cause::Overloaded => Ok(busy_reply()),
+                Cause::PreconditionFailed | Cause::TrialNoSpace => Ok(refusal_reply(refusal.full_message())),
+                _ => Err(refusal),
+            },
+            Err(refusal) if matches!(refusal.cause, Cause::Rejected(_) | Cause::BadModule) => {
                 Ok(refusal_reply(refusal.full_message()))
             }
             outcome => outcome,
         }
+    }
+
+    /// The record of a rollout, as long as it runs in this turn.
+    fn running_rollout(&self, number: u64, turn: u64) -> Result<Arc<RolloutRecord>, Refusal> {
+        let record = self.host.directory.current().rollouts.get(&number).filter(|one| one.runs_in(turn)).cloned();
+        record.ok_or_else(|| Refusal::new(Cause::PreconditionFailed, "the rollout no longer runs"))
     }
 
     /// Describes replicas from memory, without opening or waking any.
@@ -166,12 +174,17 @@ impl Worker {
             activated: machine.reader.active().map_or(0, |active| active.record.activated_index),
             of_all: rollout.back.is_some_and(|back| back.of_all),
         };
+        let mut pending_work = None;
         let body = if let Some(back) = rollout.back {
             let back =
                 WayBack { discards: back.discards && rollout.spared.binary_search(&machine.group.id).is_err(), ..back };
             let rollback = rollback_entry(machine, &module, back)?;
             if machine.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
                 machine.readiness.compile_for_rollback(&machine.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
+                // The step leaves a machine alone that has got the module in another way.
+                if step.of_all || read_blocking(|| machine.reader.is_activated_by(&step))? {
+                    pending_work = machine.pass_gate_back(&rollback, &rollout.allowed_losses, None).await?;
+                }
             }
             Body::Rollback(Rollback { step: Some(step), ..rollback })
         } else {
@@ -181,18 +194,14 @@ impl Worker {
             set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
             // A migration may read the settings that the machine inherits from its prefixes.
             until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
-            let record = record_of(&module)?;
-            if let Some(message) = machine.trials.missing_migration_message(&record, rollout.returns).await? {
-                return Ok(refusal_reply(message));
+            // No accepted loss helps if the migration does not fit, so that is found first.
+            if let Some(reply) = reserve_space(machine, &module).await {
+                return Ok(reply);
             }
-            match machine
-                .readiness
-                .try_reserve_space(&machine.reader, &module.digest, &module.name, module.schema, None)
-                .await
-            {
-                Ok(true) => {}
-                Ok(false) => return Ok(RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }),
-                Err(refusal) => return Ok(refusal_reply(refusal.full_message())),
+            pending_work = pass_gate(machine, rollout).await?.pending_work;
+            // A reservation may end during a long trial.
+            if let Some(reply) = reserve_space(machine, &module).await {
+                return Ok(reply);
             }
             let digest = machine
                 .add_cluster_module(&self.directory.replica.writes, &module, effective_limits(machine)?.limits, None)
@@ -203,8 +212,11 @@ impl Worker {
                 ..activation_entry(&machine.host, digest, module.reuse, machine.host.initial_limits())
             })
         };
-        // This is only for a warning, so it must not stop the step.
-        let pending_work = pending_work_of_step(machine, rollout, &body).ok().flatten();
+        // An operator may have stopped the rollout during the trial.
+        self.running_rollout(rollout.number, rollout.turn)?;
+        let group = machine.group.id;
+        let pending_work =
+            pending_work.map(|PendingWork { alarms, results, .. }| PendingWorkCounts { group, alarms, results });
         let (_, reply) = machine
             .submit(Command { body: Some(body), ..Command::default() }, machine.writes.deadline(timeout))
             .await?;
@@ -234,21 +246,25 @@ fn record_of(module: &ClusterModule) -> Result<ModuleRecord, Refusal> {
     })
 }
 
-/// The work that a module of another name takes over if the machine applies this `entry` of a step.
-fn pending_work_of_step(
-    machine: &ResolvedMachine,
-    rollout: &RolloutRecord,
-    entry: &Body,
-) -> Result<Option<PendingWorkCounts>, Refusal> {
-    let next_name = match entry {
-        // A kept state brings back its own alarms and calls.
-        Body::Rollback(rollback) if rollback.way() == Way::KeptState => None,
-        Body::Rollback(_) => read_blocking(|| machine.reader.module_before())?.map(|record| record.name),
-        _ => Some(module_of(rollout).name),
-    };
-    let Some(next_name) = next_name else { return Ok(None) };
-    let work = read_blocking(|| machine.reader.pending_work_for(&next_name))?;
-    Ok(work.map(|work| PendingWorkCounts { group: machine.group.id, alarms: work.alarms, results: work.results }))
+/// Takes a machine through the gate, for the activation of a rollout's module.
+async fn pass_gate(machine: &ResolvedMachine, rollout: &RolloutRecord) -> Result<Clearance, Refusal> {
+    let module = record_of(&module_of(rollout))?;
+    let change = ModuleChange { module: &module, returns: rollout.returns, allowed_losses: &rollout.allowed_losses };
+    machine.pass_gate(&change, None).await
+}
+
+/// Reserves the disk space for a machine's migration to a module. Returns the task's reply if there is none.
+async fn reserve_space(machine: &ResolvedMachine, module: &ClusterModule) -> Option<RolloutTaskReply> {
+    let ClusterModule { digest, name, schema, .. } = module;
+    match machine.readiness.try_reserve_space(&machine.reader, digest, name, *schema, None).await {
+        Ok(true) => None,
+        Ok(false) => Some(busy_reply()),
+        Err(refusal) => Some(refusal_reply(refusal.full_message())),
+    }
+}
+
+fn busy_reply() -> RolloutTaskReply {
+    RolloutTaskReply { is_busy: true, ..RolloutTaskReply::default() }
 }
 
 fn refusal_reply(why: String) -> RolloutTaskReply {
@@ -262,22 +278,12 @@ fn last_refusal(machine: &ResolvedMachine) -> Result<String, Refusal> {
     Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
 }
 
-/// Tries the rollout's module on a copy of `machine`, after waiting until the machine has what it inherits from its
-/// prefix. The reply's `refused` is empty if the module would be activated. An error means that the dry run could not
-/// be made.
+/// Takes a canary through the gate ahead of its step, so that no machine changes before the largest ones have passed.
+/// The reply's `refused` says why its migration fails.
 async fn dry_run(machine: &ResolvedMachine, rollout: &RolloutRecord) -> Result<RolloutTaskReply, Refusal> {
     until_inherited(&machine.host, &machine.group, &machine.reader, machine.writes.deadline(None)).await?;
-    let module = module_of(rollout);
-    let read = async {
-        let bytes = read_module_bytes(&machine.host, digest_of(&module)?).await?;
-        Ok::<_, Refusal>(Candidate { returns: rollout.returns, ..candidate(&machine.host, bytes, module.reuse) })
-    };
-    let tried = machine.trials.dry_run(read).await?;
-    let refusal = match &tried.activation.refused {
-        Some(rejection) => Some(rejection.message()),
-        None => missing_migration_refusal(&tried),
-    };
-    Ok(refusal_reply(refusal.map(|why| format!("in a dry run: {why}")).unwrap_or_default()))
+    let rejection = pass_gate(machine, rollout).await?.rejection;
+    Ok(refusal_reply(rejection.map(|why| format!("in a dry run: {}", why.message())).unwrap_or_default()))
 }
 
 /// The entry that rolls a machine back from a module, if that is to be done.

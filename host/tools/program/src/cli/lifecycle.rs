@@ -23,6 +23,7 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::MAIN_NAME;
 use telegraft_ports::chain;
+use telegraft_project::losses::ALL_LOSSES;
 use telegraft_proto::v1::{
     CreateMachine, DropMachine, ListMachines, ListWebhooks, MachineInfo, RebuildMachine, RebuiltMachine, RenameMachine,
     TakeSnapshot, TakenSnapshot, Webhook,
@@ -146,7 +147,9 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
     if let Some(bytes) = module {
         let machine_connection = Connection { machine: created.name.clone(), ..connection };
         let installed = async {
-            activate(&machine_connection, &upload(&machine_connection, bytes, !output.json).await?.digest, false).await
+            let uploaded = upload(&machine_connection, bytes, !output.json).await?;
+            // The module may replace that of a template, whose data nobody has seen yet.
+            activate(&machine_connection, &uploaded.digest, false, vec![ALL_LOSSES.to_owned()]).await
         }
         .await;
         let name = &created.name;
@@ -317,7 +320,7 @@ pub async fn find(connection: &Connection, name: &str) -> Result<Option<MachineI
 ///
 /// Returns the host's refusal.
 pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Result<(), Failure> {
-    let machine = machine_argument(target, args.name.as_ref())?;
+    let machine = machine_argument(target, args.name.as_ref());
     let connection = target.connect().await?;
     let request = connection.request_within(RebuildMachine { name: machine.to_owned() }, COPY_TIMEOUT);
     let operation = Operation::in_machine(machine, "rebuilding the data", "status");
@@ -335,12 +338,8 @@ pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Res
 }
 
 /// The machine that a command is about, which is named as an argument or with `--machine`.
-pub fn machine_argument<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
-    match argument {
-        Some(_) if !target.machine.is_empty() => Err(Failure::usage("name the machine once")),
-        Some(name) => Ok(name),
-        None => Ok(&target.machine),
-    }
+pub fn machine_argument<'a>(target: &'a Target, argument: Option<&'a String>) -> &'a str {
+    argument.unwrap_or(&target.machine)
 }
 
 /// Removes a machine with its data, after the user has confirmed its name.
@@ -376,7 +375,7 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
 ///
 /// Returns the host's refusal.
 pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> Result<(), Failure> {
-    let machine = machine_argument(target, args.name.as_ref())?;
+    let machine = machine_argument(target, args.name.as_ref());
     let take = async |connection: Connection| {
         let request = connection.request_within(TakeSnapshot { machine: connection.machine.clone() }, COPY_TIMEOUT);
         let taken = Operation::repeatable("taking a snapshot").run(connection.machines().snapshot(request)).await?;

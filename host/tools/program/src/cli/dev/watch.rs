@@ -26,7 +26,7 @@ use telegraft_cli_base::{
     switch::activate,
 };
 use telegraft_directory::MAIN_NAME;
-use telegraft_project::{describe_edited_migration, describe_loss, describe_newer_data};
+use telegraft_project::{describe_edited_migration, describe_loss, describe_newer_data, losses};
 use telegraft_proto::v1::{
     Consistency, DryRunReport, HostStatus, ListTemplates, ModuleInfo, PruneModules, SelectRows, SetTemplate,
     TakeSnapshot, Template,
@@ -119,7 +119,8 @@ pub async fn ensure_active(
         return Ok(active);
     }
     let uploaded = upload(connection, bytes, !output.json).await?;
-    let activated = activate(connection, &uploaded.digest, reuse).await?;
+    // The data is only for development.
+    let activated = activate(connection, &uploaded.digest, reuse, vec![losses::ALL_LOSSES.to_owned()]).await?;
     pending_work::warn(activated.module.as_ref(), activated.pending_work.as_ref());
     let module = activated.module.ok_or_else(|| Failure::refused("the host did not say which module it activated"))?;
     prune(connection, module.name.clone(), output).await;

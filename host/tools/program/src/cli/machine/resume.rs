@@ -42,7 +42,7 @@ pub struct ResumeArgs {
 ///
 /// Returns the cluster's refusal.
 pub async fn resume(target: &Target, args: &ResumeArgs, output: Output) -> Result<(), Failure> {
-    let machine = machine_argument(target, args.name.as_ref())?;
+    let machine = machine_argument(target, args.name.as_ref());
     let connection = target.connect().await?;
     let message =
         ResumeMachine { machine: machine.to_owned(), skip: args.skip.unwrap_or(0), new_engine: args.new_engine };

@@ -51,7 +51,7 @@ struct ReplicaLocations {
 /// Names each replica that was not shrunk.
 pub async fn run(target: &Target, args: &ShrinkArgs, output: Output) -> Result<(), Failure> {
     let selector =
-        Some(machine_argument(target, args.name.as_ref())?).filter(|name| !name.is_empty()).unwrap_or(MAIN_NAME);
+        Some(machine_argument(target, args.name.as_ref())).filter(|name| !name.is_empty()).unwrap_or(MAIN_NAME);
     // A host shrinks one machine at a time.
     let selection = Selection::resolve(target, selector).await?.at_once(1);
     let places = if args.here { None } else { Some(ReplicaLocations::fetch(&selection).await?) };

@@ -29,7 +29,7 @@ use super::{LIMITS, Setting as LimitValue};
 use crate::cli::{
     lifecycle::replicas,
     many::{MachineReport, Selection, is_prefix},
-    module::ModuleArgument,
+    module::{ModuleArgument, losses::LossOptions},
     rollout::{display, watch},
     rules::setting::setting,
     sql::printable,
@@ -87,6 +87,8 @@ pub struct SetArgs {
     /// Give the module only to machines that are created from now on, and start no rollout
     #[arg(long, requires = "module", conflicts_with = "detach")]
     only_new: bool,
+    #[command(flatten)]
+    losses: LossOptions,
     /// Set a limit, as with `machine limits --set`; may be given several times
     #[arg(long = "limit", value_name = "NAME=VALUE")]
     limits: Vec<LimitValue>,
@@ -207,6 +209,10 @@ impl SetArgs {
 /// applied the change. These are separate requests, so a failure may leave the earlier ones done.
 async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Failure> {
     let wanted = args.module.as_deref().map(ModuleArgument::parse).transpose()?;
+    let allowed_losses = args.losses.names();
+    if !allowed_losses.is_empty() && (wanted.is_none() || args.only_new) {
+        return Err(Failure::usage("the --allow-… options are for a rollout: use --module, without --only-new"));
+    }
     let (machines, connection) = args.prefix.connect(target).await?;
     let mut change = args.request(&machines)?;
     args.check_quota(&connection, &machines).await?;
@@ -242,7 +248,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     let needs_rollout = !args.only_new && (!sets_module || !names.is_empty());
     match digest {
         Some(digest) if needs_rollout => {
-            let start = StartRollout { machines, digest, reuse: args.reuse, ..StartRollout::default() };
+            let start = StartRollout { machines, digest, reuse: args.reuse, allowed_losses, ..StartRollout::default() };
             roll_out(target, &connection, start, args.detach, output).await
         }
         _ => {

@@ -19,7 +19,10 @@ use telegraft_project::describe_effects;
 use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 
-use super::trial::{NEWER_CHECKS, dry_run_json, request_dry_run};
+use super::{
+    losses::with_loss_refusal,
+    trial::{NEWER_CHECKS, dry_run_json, request_dry_run},
+};
 use crate::cli::many::{MachineReport, Selection};
 
 /// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
@@ -27,15 +30,21 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two such attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Tries an activation on a copy of each machine of the prefix.
+/// Tries an activation that accepts these losses on a copy of each machine of the prefix.
 ///
 /// # Errors
 ///
 /// Fails if any machine would refuse it, or cannot try it.
-pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
+pub async fn run(
+    target: &Target,
+    bytes: Bytes,
+    reuse: bool,
+    allowed_losses: Vec<String>,
+    output: Output,
+) -> Result<(), Failure> {
     // A host runs one trial at a time.
     let selection = Selection::resolve(target, &target.machine).await?.at_once(1);
-    let module = CandidateModule::new(bytes, reuse);
+    let module = CandidateModule { allowed_losses, ..CandidateModule::new(bytes, reuse) };
     let tried = selection.run_each("dry runs", async |connection| module.try_on(&connection).await).await;
     if let Some(refusal) = module.take_refusal() {
         return Err(refusal);
@@ -58,7 +67,7 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
             ));
         }
     }
-    tried.and_then(|_, report| to_machine_report(&report)).report(output)
+    tried.and_then(|_, report| to_machine_report(&with_loss_refusal(report))).report(output)
 }
 
 /// The module that is tried.
@@ -66,8 +75,7 @@ pub struct CandidateModule {
     bytes: Bytes,
     digest: String,
     reuse: bool,
-    /// Whether the cluster has the module, and `bytes` is empty.
-    is_stored: bool,
+    allowed_losses: Vec<String>,
     /// Why a host has refused the module itself. No other machine is tried then.
     refusal: RefCell<Option<Failure>>,
 }
@@ -75,16 +83,11 @@ pub struct CandidateModule {
 impl CandidateModule {
     /// A module that no host has refused yet.
     pub fn new(bytes: Bytes, reuse: bool) -> Self {
-        Self { digest: digest_of(&bytes), bytes, reuse, is_stored: false, refusal: RefCell::default() }
-    }
-
-    /// A module that has been uploaded.
-    pub fn stored(digest: String, reuse: bool) -> Self {
-        Self { digest, bytes: Bytes::new(), reuse, is_stored: true, refusal: RefCell::default() }
+        Self { digest: digest_of(&bytes), bytes, reuse, allowed_losses: Vec::new(), refusal: RefCell::default() }
     }
 
     /// Why a host has refused the module itself, if one has.
-    pub fn take_refusal(&self) -> Option<Failure> {
+    fn take_refusal(&self) -> Option<Failure> {
         self.refusal.take()
     }
 
@@ -94,7 +97,7 @@ impl CandidateModule {
         let head = TryModule {
             reuse: self.reuse,
             digest: self.digest.clone(),
-            stored: self.is_stored,
+            allowed_losses: self.allowed_losses.clone(),
             ..TryModule::default()
         };
         let started_at = Instant::now();

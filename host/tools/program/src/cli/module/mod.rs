@@ -3,9 +3,9 @@
 pub mod author;
 pub mod client;
 pub mod compiler;
-mod data_loss;
 pub mod dry_runs;
 pub mod examples;
+pub mod losses;
 pub mod pending_work;
 mod rehearsal_verdict;
 pub mod remove;
@@ -23,21 +23,22 @@ use telegraft_cli_base::{
     error_details::Cause,
     failure::Failure,
     files,
+    machines::cluster_facts,
     modules::{info_json, list, read, upload},
     output::{Output, counted, format_count, number_cell, short_digest},
     switch::{activate, roll_back},
 };
+use telegraft_directory::ClusterFeature;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{ActivatedModule, ModuleInfo, RolledBack, UploadedModule};
 
 use self::{
     compiler::temporary_compiler,
-    data_loss::DataLossOptions,
-    dry_runs::CandidateModule,
+    losses::LossOptions,
     remove::{PruneArgs, RemoveArgs},
     trial::RehearseArgs,
 };
-use crate::cli::{access::signer, many, rollout};
+use crate::cli::{access::signer, many, pending_upgrade::needs_upgrade, rollout};
 
 /// `telegraft module`
 #[derive(Subcommand, Debug)]
@@ -63,6 +64,8 @@ of the copy that you have changed or added move to .telegraft.old.")]
     },
     /// Switch the machine to a module, on every host at the same log index
     #[command(after_help = "\
+The cluster first tries new migrations on a copy, and refuses each loss that no option accepts.
+
 With --machine 'PREFIX*', the cluster carries out a rollout: it tries the module on a few machines first, among them the largest, \
 and stops at the first refusal. Ctrl-C leaves it running, and the same command joins or continues it. See `telegraft rollout`.")]
     Activate(ActivateArgs),
@@ -71,7 +74,7 @@ and stops at the first refusal. Ctrl-C leaves it running, and the same command j
 If both modules have the same schema version, the data is unchanged. If the active module raised it, its own downgrade migrates \
 the data back, if it has one; otherwise the rollback is refused, and the error says how many writes would be lost by restoring \
 the state kept at the activation. --discard-since-activation restores that state, even if a lossless rollback exists: try \
-without it first.
+without it first. A downgrade is tried on a copy, and --allow-data-loss must name what it loses.
 
 With --machine 'PREFIX*', the cluster rolls back each machine that has the module of the newest rollout active, or that of --from.")]
     Rollback(RollbackArgs),
@@ -83,8 +86,8 @@ are deleted afterwards. One copy replays the log unchanged, including module cha
 is activated before the first write and stays active to the end. If FILE cannot be activated on a state that old, the replay \
 starts later, and the report says where and why. Writes from before the machine's first module do not count.
 
-Exit code 1: the activation would be refused, a reply differs, or there was no write to replay. With --strict or --accept, or if \
-FILE is in a project with `checks = \"strict\"`, also if rows, events, alarms, calls or files differ.")]
+Exit code 1: the activation would be refused, there was no write to replay, or replies, rows, events, alarms, calls or files \
+differ and --accept does not name them.")]
     Rehearse(RehearseArgs),
     /// List the uploaded modules, and which one is active
     List,
@@ -127,7 +130,10 @@ pub struct ActivateArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    data_loss: DataLossOptions,
+    losses: LossOptions,
+    /// Fail unless all hosts refuse losses, as they do once none of them runs 0.6.0
+    #[arg(long, hide = true)]
+    refuse_data_loss: bool,
     #[command(flatten)]
     rollout: rollout::Options,
 }
@@ -169,27 +175,32 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                 ));
             }
             let wanted = ModuleArgument::parse(&args.module)?;
+            let allowed = args.losses.names();
+            if args.refuse_data_loss {
+                let level = cluster_facts(&target.connect().await?).await?.feature_level;
+                if !ClusterFeature::RolloutLosses.is_enabled_at(level) {
+                    return Err(needs_upgrade("--refuse-data-loss"));
+                }
+            }
             if args.dry_run {
                 let ModuleArgument::File(bytes) = wanted else {
                     return Err(Failure::usage("--dry-run takes a module's file, not a digest"));
                 };
-                args.data_loss.check(target, &CandidateModule::new(bytes.clone(), args.reuse)).await?;
                 if many::is_prefix(&target.machine) {
-                    return dry_runs::run(target, bytes, args.reuse, output).await;
+                    return dry_runs::run(target, bytes, args.reuse, allowed, output).await;
                 }
                 let connection = target.connect().await?;
-                return trial::dry_run(&connection, bytes, args.reuse, output).await;
+                return trial::dry_run(&connection, bytes, args.reuse, allowed, output).await;
             }
             let connection = target.connect().await?;
             let digest = match wanted {
                 ModuleArgument::Digest(digest) => digest,
                 ModuleArgument::File(bytes) => upload(&connection, bytes, !output.json).await?.digest,
             };
-            args.data_loss.check(target, &CandidateModule::stored(digest.clone(), args.reuse)).await?;
             if many::is_prefix(&target.machine) {
-                return rollout::activate(target, &digest, args.reuse, &args.rollout, output).await;
+                return rollout::activate(target, &digest, args.reuse, allowed, &args.rollout, output).await;
             }
-            let activated = activate(&connection, &digest, args.reuse).await?;
+            let activated = activate(&connection, &digest, args.reuse, allowed).await?;
             print_activated(&activated, output)
         }
         ModuleCommand::Rollback(args) => {
@@ -247,7 +258,8 @@ async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &Rollba
         (Some(digest), _) => digest.clone(),
         (None, active) => active.map(|module| module.digest.clone()).unwrap_or_default(),
     };
-    roll_back(connection, &from_digest, args.way.discard_since_activation).await.map_err(|mut failure| {
+    let allowed = args.way.losses.allow_data_loss.clone();
+    roll_back(connection, &from_digest, args.way.discard_since_activation, allowed).await.map_err(|mut failure| {
         if failure.details.cause == Some(Cause::MigrationFailed) {
             failure.message.push_str(
                 "\n  what to do: activate a corrected version. Or add --discard-since-activation, which restores the data \

@@ -18,11 +18,12 @@ use telegraft_cli_base::{
     safe_text::{SafeText, marked_lines, one_line},
     token,
 };
-use telegraft_project::{describe_edited_migration, describe_loss, describe_pending_work};
+use telegraft_project::{describe_edited_migration, describe_loss, describe_pending_work, describe_value_change};
 use telegraft_proto::ON_ALARM;
 use telegraft_proto::v1::{
     DryRunReport, EditedMigration, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress,
-    RehearsalReport, RehearsedAnswer, RehearsedModule, TryModule, edited_migration::Kind, rehearsal_event::Event,
+    RehearsalReport, RehearsedAnswer, RehearsedModule, TryModule, ValueExample, edited_migration::Kind,
+    rehearsal_event::Event,
 };
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
@@ -72,8 +73,16 @@ pub struct RehearseArgs {
 /// # Errors
 ///
 /// Returns the cluster's refusal, including that of the tried activation.
-pub async fn dry_run(connection: &Connection, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
-    let report = request_dry_run(connection, bytes, TryModule { reuse, ..TryModule::default() }).await?;
+pub async fn dry_run(
+    connection: &Connection,
+    bytes: Bytes,
+    reuse: bool,
+    allowed_losses: Vec<String>,
+    output: Output,
+) -> Result<(), Failure> {
+    let report =
+        request_dry_run(connection, bytes, TryModule { reuse, allowed_losses, ..TryModule::default() }).await?;
+    let report = super::losses::with_loss_refusal(report);
     if output.json {
         output.json(&dry_run_json(&report))?;
     } else {
@@ -309,10 +318,24 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         .collect();
     let refused = (!report.refused.is_empty())
         .then(|| json!({ "code": code_name(Code::from_i32(report.refused_code)), "message": report.refused }));
-    let losses = report
-        .data_losses
+    let losses = report.data_losses.iter().map(|loss| {
+        let reason = loss.reason().as_str_name().trim_start_matches("REASON_").to_lowercase().replace('_', "-");
+        json!({
+            "table": loss.table, "column": loss.column, "count": loss.count,
+            "reason": if reason == "unspecified" { "deleted" } else { &reason },
+            "example": loss.example.as_ref().map(example_json),
+        })
+    });
+    let value_changes: Vec<Value> = report
+        .value_changes
         .iter()
-        .map(|loss| json!({ "table": loss.table, "column": loss.column, "count": loss.count }));
+        .map(|change| {
+            json!({
+                "table": change.table, "column": change.column, "count": change.count,
+                "example": change.example.as_ref().map(example_json),
+            })
+        })
+        .collect();
     // An empty list would say that nothing is lost.
     let losses: Option<Vec<Value>> = report.has_data_checks.then(|| losses.collect());
     json!({
@@ -320,13 +343,17 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         "digest": report.digest, "name": report.name, "version": report.version,
         "schema": report.schema, "from_schema": report.from_schema, "init_runs": report.init_runs,
         "schema_changes": schema, "table_changes": tables, "data_losses": losses, "migrations": report.migrations,
-        "fuel": report.fuel, "sql_steps": report.sql_steps,
+        "value_changes": value_changes, "fuel": report.fuel, "sql_steps": report.sql_steps,
         "init_us": report.init_us, "copy_us": report.copy_us, "compile_us": report.compile_us, "wait_us": report.wait_us,
         "index": report.index, "database_bytes": report.database_bytes, "breaking_changes": report.breaking_changes,
         "edited_migration": report.edited_migration.as_ref().map(edit_json),
         "edited_parameters": report.edited_parameters.as_ref().map(edit_json),
         "pending_work": pending_work::to_json(report.pending_work.as_ref()), "has_data_checks": report.has_data_checks,
     })
+}
+
+fn example_json(ValueExample { key, before, after }: &ValueExample) -> Value {
+    json!({ "key": key, "before": before, "after": after })
 }
 
 fn edit_json(edit: &EditedMigration) -> Value {
@@ -356,9 +383,8 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         format_count(report.index),
         format_count(report.database_bytes)
     ));
-    // The refusal names a missing migration already.
-    let is_missing = report.edited_migration.as_ref().is_some_and(|edit| edit.kind() == Kind::Missing);
-    if !is_missing && let Some(edited) = describe_edited_migration(report) {
+    // A refusal names the edit already.
+    if let Some(edited) = describe_edited_migration(report).filter(|edited| !report.refused.contains(edited)) {
         output.line(&format!("warning: {edited}"));
     }
     print_activation(report, output);
@@ -398,7 +424,8 @@ fn print_activation(report: &DryRunReport, output: Output) {
         (true, Some(from)) => format!("init runs: the schema version changes from {from} to {}", report.schema),
         (false, _) => format!("init does not run: the schema version is {} already", report.schema),
     });
-    if !report.refused.is_empty() {
+    // A migration that fails has no effects, unlike one that is refused for its losses.
+    if !report.refused.is_empty() && report.schema_changes.is_empty() && report.table_changes.is_empty() {
         return;
     }
     report.migrations.iter().for_each(|name| output.line(&format!("runs the migration {}", one_line(name))));
@@ -432,6 +459,13 @@ fn print_activation(report: &DryRunReport, output: Output) {
             table.add_row(std::iter::once(Cell::new(&rows.table)).chain(cells));
         }
         output.print_table(&table);
+    }
+    report.value_changes.iter().for_each(|change| output.line(&describe_value_change(change)));
+    if !report.refused.is_empty() {
+        return;
+    }
+    for change in &report.breaking_changes {
+        output.line(&format!("breaks deployed clients: {}", one_line(change)));
     }
     for loss in &report.data_losses {
         output.print(&output.verdict(&format!("warning: loses {}", describe_loss(loss)), false));

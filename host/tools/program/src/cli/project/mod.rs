@@ -28,7 +28,6 @@ use std::{io::IsTerminal as _, path::PathBuf};
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
-use telegraft_author::{Manifest, service};
 use telegraft_cli_base::{
     cluster_options::{ClusterOptions, CommandCluster},
     connect::Target,
@@ -41,6 +40,7 @@ use telegraft_directory::ClusterFeature;
 use telegraft_project::{
     file::{BuildOutput, ProjectFile},
     list_names,
+    losses::BREAKING_CHANGES,
 };
 use telegraft_proto::v1::DeployProject;
 use telegraft_reconciler::DeploymentFiles;
@@ -103,7 +103,7 @@ pub struct DeployArgs {
     /// Only check the file and build, as for tests and type checks; needs no cluster
     #[arg(long, conflicts_with_all = ["dry_run", "rollback", "revision", "change_environment"])]
     build_only: bool,
-    /// Return to the modules, routes and page of the deployment before. Runs downgrades, which may delete data
+    /// Return to the modules, routes and page of the deployment before. Runs downgrades
     #[arg(long)]
     rollback: bool,
     /// Return to all of this revision, with its settings; with --status, show only this one
@@ -129,11 +129,12 @@ pub struct DeployArgs {
     /// Deploy although a migration was edited after it ran. The machines that have run it do not get the change
     #[arg(long, conflicts_with = "rollback")]
     allow_edited_migrations: bool,
-    /// Deploy although the migrations lose rows of this table, or values of this column. `pending-work` lets a module
-    /// of another name take over alarms and results of calls. May be repeated
+    /// Deploy although that loses rows of this table, or values of this column. `pending-work` lets a module of another
+    /// name take over alarms and results of calls. `not-tried` accepts a change that cannot be tried on a copy. May be
+    /// repeated
     #[arg(long, value_name = "TABLE[.COLUMN]", conflicts_with_all = ["status", "build_only", "cancel"])]
     allow_data_loss: Vec<String>,
-    /// Deploy although a change breaks deployed clients. Only a project with a derived service needs this
+    /// Deploy although a new version of a module breaks deployed clients
     #[arg(long, conflicts_with_all = ["status", "build_only"])]
     allow_breaking_changes: bool,
     /// Deploy although the users of a sign-in provider get other ids, and so lose what modules have stored for them
@@ -214,6 +215,7 @@ pub async fn deploy(
         dry_run: args.dry_run,
         allow_edited_migrations: args.allow_edited_migrations,
         strict_checks: true,
+        refuse_breaking_changes: !args.allow_breaking_changes && !args.rollback && args.revision.is_none(),
         allowed_losses: args.allow_data_loss.clone(),
         defer: args.defer.clone(),
         list_unreachable: true,
@@ -223,11 +225,8 @@ pub async fn deploy(
         replace_credentials: args.replace_credentials,
         ..DeployProject::default()
     };
-    if request.strict_checks && !ClusterFeature::DataLossChecks.is_enabled_at(level) {
-        stderr_line(format_args!(
-            "warning: until all hosts are upgraded, a deployment may not notice {}",
-            crate::cli::module::trial::NEWER_CHECKS
-        ));
+    if args.allow_breaking_changes {
+        request.allowed_losses.push(BREAKING_CHANGES.to_owned());
     }
     let mut files = DeploymentFiles::default();
     if args.revision.is_some() {
@@ -243,7 +242,6 @@ pub async fn deploy(
         request.manifest = Some(wanted.manifest);
         request.values = wanted.values;
         files = built;
-        request.refuse_breaking_changes = !args.allow_breaking_changes && derives_a_service(&file);
     }
     let (submitted, steps) =
         submit_and_follow(&target, request, files, has_revisions, &flags, output).await.map_err(with_cluster_flags)?;
@@ -285,15 +283,6 @@ fn note_environments(file: &ProjectFile) {
     if !names.is_empty() {
         stderr_line(format_args!("note: without --env, no environment of telegraft.toml applies. It has: {names}"));
     }
-}
-
-/// Whether a module of the project has a derived service, so that an edit of its SQL or TypeScript can break its
-/// clients.
-fn derives_a_service(file: &ProjectFile) -> bool {
-    let modules = file.machines.values().filter_map(|machines| machines.module.as_ref());
-    modules
-        .filter_map(|module| Manifest::load(&file.folder.join(module.get_ref())).ok())
-        .any(|one| service::is_derived(&one))
 }
 
 /// Builds the project without deploying it. With `--json`, it prints the digests of the modules and of the page.

@@ -62,6 +62,7 @@ pub fn summary_json(rollout: &Rollout) -> Value {
         "state": json_enum_name(rollout.state().as_str_name()), "stage": json_enum_name(rollout.stage().as_str_name()),
         "rolls_back": rollout.rolls_back, "why": rollout.why, "started_by": rollout.started_by,
         "started_us": rollout.started_us, "changed_us": rollout.changed_us, "max_failures": rollout.max_failures,
+        "allowed_losses": rollout.allowed_losses,
         "first": rollout.first, "total": rollout.total, "succeeded": succeeded, "failed": failed,
         "changed": rollout.changed, "pending": rollout.total.saturating_sub(succeeded + failed),
     })

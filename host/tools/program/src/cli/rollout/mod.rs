@@ -24,6 +24,8 @@ use telegraft_proto::{
     v1::{ChangeRollout, ListRollouts, RevertMachines, Rollout, StartRollout, change_rollout::Change, rollout::State},
 };
 
+use crate::cli::module::losses::{DataLossOptions, LossOptions};
+
 /// Default time limit for starting a rollout. The host may have to compile the module first.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -54,6 +56,8 @@ pub enum RolloutCommand {
         /// Number of machines that may refuse the module without stopping the rollout [default: as before]
         #[arg(long, value_name = "N")]
         max_failures: Option<u32>,
+        #[command(flatten)]
+        losses: LossOptions,
         /// Do not wait for the end
         #[arg(long)]
         detach: bool,
@@ -96,6 +100,8 @@ pub struct RollbackOptions {
     /// cannot be migrated back
     #[arg(long)]
     pub discard_since_activation: bool,
+    #[command(flatten)]
+    pub losses: DataLossOptions,
     /// Do not ask for confirmation before data is lost; required without a terminal and with --json
     #[arg(long, short = 'y')]
     pub yes: bool,
@@ -177,8 +183,12 @@ pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> R
         RolloutCommand::Cancel { number } => {
             display::print(&change("canceling the rollout", request_for(number, Change::Cancel)).await?, output)
         }
-        RolloutCommand::Resume { number, max_failures, detach } => {
-            let request = ChangeRollout { max_failures: *max_failures, ..request_for(number, Change::Resume) };
+        RolloutCommand::Resume { number, max_failures, losses, detach } => {
+            let request = ChangeRollout {
+                max_failures: *max_failures,
+                allowed_losses: losses.names(),
+                ..request_for(number, Change::Resume)
+            };
             let rollout = change("resuming the rollout", request).await?;
             let goal = if rollout.rolls_back { State::RolledBack } else { State::Done };
             follow(target, rollout, *detach, &[goal], output).await
@@ -186,7 +196,9 @@ pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> R
         RolloutCommand::Rollback { number, way } => {
             way.confirm(&format!("the data of each machine that rollout {number} has changed"), "its module")?;
             let discard_since_activation = way.discard_since_activation;
-            let request = ChangeRollout { discard_since_activation, ..request_for(number, Change::RollBack) };
+            let allowed_losses = way.losses.allow_data_loss.clone();
+            let request =
+                ChangeRollout { discard_since_activation, allowed_losses, ..request_for(number, Change::RollBack) };
             follow(target, change("starting the rollback", request).await?, way.detach, &[State::RolledBack], output)
                 .await
         }
@@ -199,6 +211,7 @@ pub async fn activate(
     target: &Target,
     digest: &str,
     reuse: bool,
+    allowed_losses: Vec<String>,
     options: &Options,
     output: Output,
 ) -> Result<(), Failure> {
@@ -211,6 +224,7 @@ pub async fn activate(
         at_once: options.at_once.unwrap_or(0),
         pause_after_first: options.pause_after_first,
         returns: false,
+        allowed_losses,
     };
     let request = connection.request_within(start, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await?;
@@ -232,6 +246,7 @@ pub async fn revert(
         machines: target.machine.clone(),
         from_digest: from.unwrap_or_default().to_owned(),
         discard_since_activation: options.discard_since_activation,
+        allowed_losses: options.losses.allow_data_loss.clone(),
     };
     let request = connection.request_within(revert, START_TIMEOUT);
     let rollout = Operation::repeatable("starting the rollback").run(connection.rollouts().revert(request)).await?;

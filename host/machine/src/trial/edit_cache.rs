@@ -1,10 +1,11 @@
-//! The newest results of the check for missing migrations. It runs all of a module's migrations on a new database, and a
+//! The newest results of the check for edited migrations. It runs all migrations of two modules on new databases, and a
 //! rollout asks the same question for each of its machines.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use parking_lot::Mutex;
 use telegraft_ports::{Digest, Limits};
+use telegraft_proto::v1::EditedMigration;
 
 /// Maximum number of results that are kept.
 const RESULTS_MAX: usize = 32;
@@ -24,36 +25,36 @@ pub(super) struct MigrationCheck {
 
 struct CheckResult {
     check: MigrationCheck,
-    missing: Option<String>,
+    edit: Option<EditedMigration>,
 }
 
 /// The results that all machines of a host share.
 #[derive(Default)]
-pub struct MissingMigrationCache {
+pub struct EditCache {
     /// The oldest comes first.
     results: Mutex<VecDeque<CheckResult>>,
 }
 
-impl MissingMigrationCache {
-    /// The name of the missing migration. Calls `find` unless the result is known. A failure is not kept.
+impl EditCache {
+    /// The first edit. Calls `find` unless the result is known. A failure is not kept.
     pub(super) fn get_or_find<E>(
         &self,
         check: MigrationCheck,
-        find: impl FnOnce(&MigrationCheck) -> Result<Option<String>, E>,
-    ) -> Result<Option<String>, E> {
+        find: impl FnOnce(&MigrationCheck) -> Result<Option<EditedMigration>, E>,
+    ) -> Result<Option<EditedMigration>, E> {
         if let Some(result) = self.results.lock().iter().find(|result| result.check == check) {
-            return Ok(result.missing.clone());
+            return Ok(result.edit.clone());
         }
-        let missing = find(&check)?;
+        let edit = find(&check)?;
         let record_bytes: usize = check.recorded.values().map(|name| size_of::<String>() + name.len()).sum();
         if record_bytes <= RECORD_BYTES_MAX {
             let mut results = self.results.lock();
             if results.len() == RESULTS_MAX {
                 results.pop_front();
             }
-            results.push_back(CheckResult { check, missing: missing.clone() });
+            results.push_back(CheckResult { check, edit: edit.clone() });
         }
-        Ok(missing)
+        Ok(edit)
     }
 }
 
@@ -61,7 +62,7 @@ impl MissingMigrationCache {
 mod tests {
     use super::*;
 
-    fn runs_check(cache: &MissingMigrationCache, name: &str) -> bool {
+    fn runs_check(cache: &EditCache, name: &str) -> bool {
         let check = MigrationCheck {
             candidate: Digest([1; 32]),
             active: Digest([2; 32]),
@@ -70,17 +71,17 @@ mod tests {
             recorded: BTreeMap::from([(1, name.to_owned())]),
         };
         let mut has_run = false;
-        let missing = cache.get_or_find(check, |_| {
+        let edit = cache.get_or_find(check, |_| {
             has_run = true;
-            Ok::<_, ()>(Some(name.to_owned()))
+            Ok::<_, ()>(Some(EditedMigration { name: name.to_owned(), ..EditedMigration::default() }))
         });
-        assert_eq!(missing, Ok(Some(name.to_owned())));
+        assert_eq!(edit.unwrap().unwrap().name, name);
         has_run
     }
 
     #[test]
     fn a_check_runs_once_for_equal_machines_and_the_cache_is_bounded() {
-        let cache = MissingMigrationCache::default();
+        let cache = EditCache::default();
         assert!(runs_check(&cache, "massage"));
         assert!(!runs_check(&cache, "massage"));
         for number in 0..RESULTS_MAX {

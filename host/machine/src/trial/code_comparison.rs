@@ -1,0 +1,133 @@
+//! What can be said of a change of the module without a copy of the data: whether it migrates, whether it continues the
+//! migrations that have run, and which service it has.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use telegraft_ports::{Digest, MachineFault};
+use telegraft_proto::v1::EditedMigration;
+use telegraft_wasm::{PreparedModule, Service, describe};
+
+use super::{
+    edit_cache::{EditCache, MigrationCheck},
+    edited_migrations::{FirstEdit, MigrationComparison},
+    guest_tables::migration_names,
+    setup::{Trial, TrialError, TrialFolder},
+};
+use crate::{ModuleRecord, modules::catalog, read::reader::MachineReader};
+
+/// The result of [`Trial::compare_code`].
+pub struct CodeComparison {
+    /// The first migration that has run, and that the module has changed or lacks, or that a return would wrongly undo.
+    pub edit: Option<EditedMigration>,
+    /// The module's service.
+    pub service: Arc<Service>,
+}
+
+/// A module that is to replace the active one.
+pub(super) struct ComparedModule<'a> {
+    pub digest: Digest,
+    pub name: &'a str,
+    pub schema: u32,
+    /// Whether the machine goes back to it.
+    pub returns: bool,
+}
+
+/// Whether the machine has recorded the name of any migration of this module.
+///
+/// # Errors
+///
+/// If the machine cannot be read.
+pub fn has_named_migrations(live: &MachineReader, module: &str) -> Result<bool, MachineFault> {
+    live.read(|database, _| Ok(!migration_names(database.host(), module).is_empty()))
+}
+
+/// Whether a change to this module would run migrations or downgrades on the data of an earlier module.
+///
+/// # Errors
+///
+/// If the machine cannot be read.
+pub fn would_migrate(live: &MachineReader, module: &ModuleRecord, returns: bool) -> Result<bool, MachineFault> {
+    let Some(active) = live.active() else { return Ok(false) };
+    let can_downgrade = returns && active.record.name == module.name && active.prepared.downgrades();
+    let data_schema = live.read(|database, _| catalog::schema_version(database.host(), &module.name))?;
+    Ok(data_schema.is_none_or(|own| own < module.schema || (own > module.schema && can_downgrade)))
+}
+
+impl Trial<'_> {
+    /// Compares a module with the active one; `None` if there is no other, or if the machine would refuse it anyway.
+    /// `load` returns the module's bytes, and `returns` is that of its activation. No migration runs if the `cache` has
+    /// the result.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Trial::dry_run`].
+    pub fn compare_code(
+        &self,
+        module: &ModuleRecord,
+        returns: bool,
+        cache: &EditCache,
+        load: impl FnOnce() -> Result<Vec<u8>, MachineFault>,
+    ) -> Result<Option<CodeComparison>, TrialError> {
+        let Some(active) = self.live.active().filter(|active| active.record.digest != module.digest) else {
+            return Ok(None);
+        };
+        let data_schema = self.live.read(|database, _| catalog::schema_version(database.host(), &module.name))?;
+        // The machine itself refuses an older schema, and says so better than a list of differences would.
+        if !returns && data_schema.is_some_and(|own| own > module.schema) {
+            return Ok(None);
+        }
+        let prepared = self.compiler.prepare(&module.digest, load)??;
+        // It also refuses a module that cannot describe itself within the machine's limits.
+        let Ok((_, service)) = describe(&prepared, active.limits.into())? else { return Ok(None) };
+        let check = MigrationCheck {
+            candidate: module.digest,
+            active: active.record.digest,
+            limits: active.limits,
+            returns,
+            recorded: self.recorded_migrations(&module.name)?,
+        };
+        let compared = ComparedModule { digest: module.digest, name: &module.name, schema: module.schema, returns };
+        let edit = cache.get_or_find(check, |check| -> Result<Option<EditedMigration>, TrialError> {
+            let edit = self.find_edited_migration(&compared, &prepared, &check.recorded)?;
+            Ok(edit.migration.or(edit.parameters))
+        })?;
+        Ok(Some(CodeComparison { edit, service }))
+    }
+
+    /// The names of a module's migrations that the machine has run, by their numbers.
+    pub(super) fn recorded_migrations(&self, module: &str) -> Result<BTreeMap<u32, String>, MachineFault> {
+        self.live.read(|database, _| Ok(migration_names(database.host(), module)))
+    }
+
+    /// The first migration of the active module that a later version has changed, or that a return to an earlier version
+    /// wrongly undoes, or else one that the module lacks. The machine has `recorded` these names of migrations.
+    pub(super) fn find_edited_migration(
+        &self,
+        module: &ComparedModule<'_>,
+        prepared: &PreparedModule,
+        recorded: &BTreeMap<u32, String>,
+    ) -> Result<FirstEdit, TrialError> {
+        let Some(active) = self.live.active().filter(|active| active.record.digest != module.digest) else {
+            return Ok(FirstEdit::default());
+        };
+        let lowers_schema = module.schema < active.record.schema;
+        let is_comparable = active.record.name == module.name && lowers_schema == module.returns;
+        let is_later_version = is_comparable && !module.returns;
+        if !is_later_version && recorded.is_empty() {
+            return Ok(FirstEdit::default());
+        }
+        let folder = TrialFolder::new(self.folder)?;
+        let comparison = MigrationComparison::new(&active, &folder, self.stop);
+        if is_later_version {
+            return comparison.first_edited(prepared, module.schema, recorded);
+        }
+        let mut migration = None;
+        if is_comparable {
+            migration = comparison.first_undone(prepared, module.schema, recorded)?;
+        }
+        if migration.is_none() {
+            migration = comparison.first_missing(prepared, module.schema, recorded, false)?;
+        }
+        Ok(FirstEdit { migration, parameters: None })
+    }
+}
