@@ -158,6 +158,23 @@ export function Field({ label, hint, children }: { label: string; hint?: string;
   );
 }
 
+/** The field in which a change of a module names the losses that it accepts. See `allowedLosses`. */
+export function LossesField() {
+  return (
+    <Field label="Accepted losses" hint="TABLE, TABLE.COLUMN, pending-work, edited-migrations, breaking-changes, not-tried">
+      <input name="losses" placeholder="none; separate several with commas" />
+    </Field>
+  );
+}
+
+/** The names in a `LossesField`. */
+export function allowedLosses(text = ""): string[] {
+  return text
+    .split(",")
+    .map((name) => name.trim())
+    .filter(Boolean);
+}
+
 export function Choice<T>(props: { label: string; value: T; options: [T, string][]; onChange: (value: T) => void }) {
   return (
     <div class="choice" role="group" aria-label={props.label}>

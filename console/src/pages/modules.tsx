@@ -13,7 +13,7 @@ import { stream, upload } from "../connect";
 import { useActive, type Active } from "../descriptors";
 import { announce, confirm } from "../dialogs";
 import { bytes, count, counted, named, sentence, short, time } from "../format";
-import { Badge, Card, Empty, Failure, Field, Heading, Table, submitted } from "../parts";
+import { Badge, Card, Empty, Failure, Field, Heading, LossesField, Table, allowedLosses, submitted } from "../parts";
 import { ask, change, target } from "../session";
 import { useAction, useLoad, useTask } from "../store";
 import { DryRun, Inspection, Rehearsal, type Rehearsed } from "./trials";
@@ -44,12 +44,13 @@ function activate(machine: string, module: ModuleInfo | UploadedModule, done: ()
         <label class="check">
           <input type="checkbox" name="reuse" /> Reuse instances: only for modules that keep no state in memory
         </label>
+        <LossesField />
       </>
     ),
-    async action({ reuse }) {
+    async action({ reuse, losses }) {
       const { index } = await change(
         Modules.method.activate,
-        { machine, digest: module.digest, reuse: !!reuse },
+        { machine, digest: module.digest, reuse: !!reuse, allowedLosses: allowedLosses(losses) },
         TIMEOUT_MS,
       );
       announce(`${named(module)} is active since index ${count(index)}.`);
@@ -66,18 +67,19 @@ function rollBack(machine: string, module: ModuleInfo, before: ModuleInfo, done:
     body: (
       <>
         <p>
-          {named(before)}, which was active before it, becomes active again. Migrations are undone by their downgrades,
-          which may delete data. If a migration has none, the rollback is refused.
+          {named(before)}, which was active before it, becomes active again. Migrations are undone by their downgrades.
+          The rollback is refused if a migration has none, or if it has a loss that you do not accept.
         </p>
+        <LossesField />
         <label class="check">
           <input type="checkbox" name="discard" /> If necessary, discard all writes since the activation
         </label>
       </>
     ),
-    async action({ discard }) {
+    async action({ discard, losses }) {
       const back = await change(
         Modules.method.rollback,
-        { machine, fromDigest: module.digest, discardSinceActivation: !!discard },
+        { machine, fromDigest: module.digest, discardSinceActivation: !!discard, allowedLosses: allowedLosses(losses) },
         TIMEOUT_MS,
       );
       announce(

@@ -14,7 +14,7 @@ import {
 import { Templates, type Template } from "../../generated/telegraft/v1/templates_pb";
 import { announce, confirm } from "../dialogs";
 import { count, counted, named, sentence, short, time } from "../format";
-import { Badge, Card, Facts, Failure, Field, Heading, Table, type Tone } from "../parts";
+import { Badge, Card, Facts, Failure, Field, Heading, LossesField, Table, allowedLosses, type Tone } from "../parts";
 import { Link } from "../route";
 import { ask, change } from "../session";
 import { useLoad } from "../store";
@@ -65,7 +65,7 @@ function progressOf({ number, changed, unchanged, total }: Rollout) {
 
 function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
   const { number, machines, state, maxFailures } = rollout;
-  async function send(asked: { change: Change; maxFailures?: number; discardSinceActivation?: boolean }, told: string) {
+  async function send(asked: { change: Change; maxFailures?: number; discardSinceActivation?: boolean; allowedLosses?: string[] }, told: string) {
     await change(Rollouts.method.change, { number, ...asked });
     announce(`Rollout ${number} ${told}.`);
     done();
@@ -87,9 +87,10 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
           <Field label="Machines that may refuse" hint="without stopping it">
             <input name="allowed" type="number" required min={0} max={1_000_000} defaultValue={maxFailures} />
           </Field>
+          <LossesField />
         </>
       ),
-      action: ({ allowed }) => send({ change: Change.RESUME, maxFailures: Number(allowed) }, "continues"),
+      action: ({ allowed, losses }) => send({ change: Change.RESUME, maxFailures: Number(allowed), allowedLosses: allowedLosses(losses) }, "continues"),
     });
   const rollBack = () =>
     confirm({
@@ -100,16 +101,16 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
         <>
           <p>
             Each machine of {machines} that it has changed to {named(rollout)} returns to its previous module.
-            Migrations are undone by their downgrades, which may delete data. If a migration has none, the machine
-            refuses.
+            Migrations are undone by their downgrades. A machine refuses if a migration has none, or if it has a loss that you do not accept.
           </p>
+          <LossesField />
           <label class="check">
             <input type="checkbox" name="discard" /> Discard all of their writes since the activation
           </label>
         </>
       ),
-      action: ({ discard }) =>
-        send({ change: Change.ROLL_BACK, discardSinceActivation: !!discard }, "is being rolled back"),
+      action: ({ discard, losses }) =>
+        send({ change: Change.ROLL_BACK, discardSinceActivation: !!discard, allowedLosses: allowedLosses(losses) }, "is being rolled back"),
     });
   const end = () =>
     confirm({

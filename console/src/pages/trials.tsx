@@ -67,10 +67,11 @@ export function Inspection({ report, active }: { report: DryRunReport; active?: 
 }
 
 export function DryRun({ report }: { report: DryRunReport }) {
+  const refusal = report.refused || report.lossRefusal;
   return (
     <>
-      <p class={`notice ${report.refused ? "bad" : "good"}`}>
-        {report.refused ? `The activation would be refused: ${report.refused}` : "The activation would succeed."}
+      <p class={`notice ${refusal ? "bad" : "good"}`}>
+        {refusal ? `The activation would be refused: ${refusal}` : "The activation would succeed."}
       </p>
       <Facts
         items={[
@@ -116,6 +117,17 @@ export function DryRun({ report }: { report: DryRunReport }) {
             ["Inserted", (change) => count(change.inserted), "number"],
             ["Updated", (change) => count(change.updated), "number"],
             ["Deleted", (change) => count(change.deleted), "number"],
+          ]}
+        />
+      )}
+      {report.valueChanges.length > 0 && (
+        <Table
+          label="Changes of values"
+          rows={report.valueChanges}
+          columns={[
+            ["Column", ({ table, column }) => <code>{`${table}.${column}`}</code>],
+            ["Values", (change) => count(change.count), "number"],
+            ["Example", ({ example }) => example && `${example.before} to ${example.after} at ${example.key}`, "wide"],
           ]}
         />
       )}
