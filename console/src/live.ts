@@ -6,9 +6,7 @@ import { useEffect, useState } from "preact/hooks";
 
 import { Client, type LiveState } from "../generated/client/index";
 import { CallError, type Method } from "./connect";
-import { addresses, host, tokenForModule } from "./session";
-
-const HAS_TLS = location.protocol === "https:";
+import { HAS_TLS, addresses, host, tokenForModule, withPort } from "./session";
 
 let current: { token: string; machine: string; client: Client } | undefined;
 
@@ -17,10 +15,8 @@ function clientOf(machine: string) {
   const token = tokenForModule();
   if (current?.token === token && current.machine === machine) return current.client;
   current?.client.close();
-  const hosts = [...new Set([host.value.address, ...addresses])].map((address) =>
-    /:\d+$/.test(address) ? address : `${address}:${HAS_TLS ? 443 : 80}`,
-  );
-  // On a network, only a host with `insecure` serves the console without TLS.
+  const hosts = [...new Set([host.value.address, ...addresses])].map(withPort);
+  // The session has a token only if it may be sent to all these hosts, and a test user's is no secret.
   const client = new Client(hosts, { tls: HAS_TLS, token: token || undefined, allowPlaintextToken: true }).machine(
     machine,
   );

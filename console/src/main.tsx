@@ -22,9 +22,9 @@ import { ModulesPage } from "./pages/modules";
 import { OutgoingPage } from "./pages/outgoing";
 import { ProjectsPage } from "./pages/projects";
 import { RolloutsPage } from "./pages/rollouts";
-import { Failure, Field, Heading, submitted } from "./parts";
+import { Failure, Field, Heading, submitted, type Values } from "./parts";
 import { Link, pathOf, route, setDefaultMachine } from "./route";
-import { hasToken, host, identity, keepConnected, probeFailure, signIn, signOut } from "./session";
+import { hasToken, host, identity, keepConnected, plaintextHost, probeFailure, signIn, signOut } from "./session";
 import { Store, useAction, useTask } from "./store";
 
 /** The pages by their part of the URL: title, component, and the path of an icon. */
@@ -61,24 +61,33 @@ const Icon = ({ path }: { path: string }) => (
   </svg>
 );
 
-const TokenField = () => (
-  <Field label="Token">
-    <input name="token" type="password" required autocomplete="off" autofocus />
-  </Field>
+const TokenFields = () => (
+  <>
+    <Field label="Token">
+      <input name="token" type="password" required autocomplete="off" autofocus />
+    </Field>
+    {plaintextHost && (
+      <label class="check">
+        <input type="checkbox" name="plaintext" /> Send it without TLS, although anyone on the network can read it
+      </label>
+    )}
+  </>
 );
+
+const signInWith = ({ token, plaintext }: Values) => signIn(token.trim(), !!plaintext);
 
 function SignIn({ refused }: { refused?: CallError }) {
   const { busy, error, run } = useAction();
   return (
     <main class="alone">
-      <form class="card body stack" onSubmit={submitted(({ token }) => run(() => signIn(token.trim())))}>
+      <form class="card body stack" onSubmit={submitted((values) => run(() => signInWith(values)))}>
         <img src="/ui/icon.svg" alt="" width="40" height="40" />
         <h1>Sign in to Telegraft</h1>
         <p class="muted">
           This cluster requires a token. An admin creates one with <code>telegraft token create</code>. It is kept until
           you close this tab.
         </p>
-        <TokenField />
+        <TokenFields />
         <Failure error={error ?? (hasToken() && refused)} />
         <button class="primary" aria-busy={busy}>
           Sign in
@@ -90,8 +99,7 @@ function SignIn({ refused }: { refused?: CallError }) {
 
 function Bar({ who }: { who: CallerIdentity }) {
   const [{ address, answers }, name] = [host.use(), theme.use()];
-  const askForToken = () =>
-    confirm({ title: "Sign in", verb: "Sign in", body: <TokenField />, action: ({ token }) => signIn(token.trim()) });
+  const askForToken = () => confirm({ title: "Sign in", verb: "Sign in", body: <TokenFields />, action: signInWith });
   return (
     <header class="bar">
       <a class="skip" href="#content">

@@ -3,6 +3,7 @@
 import { fromBinary } from "@bufbuild/protobuf";
 import type { DescMessage, MessageInitShape } from "@bufbuild/protobuf";
 
+import { firstRemote } from "../generated/client/plaintext";
 import { Events, type Event, type WatchEventsSchema } from "../generated/telegraft/v1/events_pb";
 import { Access, Consistency, Telegraft, type CallerIdentity } from "../generated/telegraft/v1/telegraft_pb";
 import { CallError, REJECTIONS, encode, isFailure, nameOf, stream, unary, type Method, type Target } from "./connect";
@@ -29,12 +30,21 @@ export const addresses = [
   ...members.filter((address) => address && address !== location.host && !isOwn(address)),
 ];
 
+export const HAS_TLS = location.protocol === "https:";
+/** The browser leaves the default port out of the page's own address. */
+export const withPort = (address: string) => (/:\d+$/.test(address) ? address : `${address}:${HAS_TLS ? 443 : 80}`);
+/** A host to which the page would send a token over the network without TLS. That needs the user's consent. */
+export const plaintextHost = HAS_TLS ? undefined : firstRemote(addresses.map(withPort));
+const PLAINTEXT_CONSENT = "allowsPlaintextToken";
+
 export const host = new Store({ address: location.host, answers: true });
 /** Who the cluster takes the user for: `undefined` before its answer, an error while the user must sign in. */
 export const identity = new Store<CallerIdentity | CallError | undefined>(undefined);
 /** Why the newest probe that failed did so. */
 export const probeFailure = new Store<unknown>(undefined);
 
+// Since the user has signed in, a host on another computer may have joined.
+if (plaintextHost && !sessionStorage.getItem(PLAINTEXT_CONSENT)) sessionStorage.removeItem("token");
 let token = sessionStorage.getItem("token") ?? "";
 const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(36)).join("");
 let requestId = 0n;
@@ -270,9 +280,12 @@ export async function keepConnected() {
 }
 
 /** Uses a token if the cluster accepts it. It is kept for this tab only. */
-export async function signIn(given: string) {
+export async function signIn(given: string, allowsPlaintext: boolean) {
+  if (plaintextHost && !allowsPlaintext)
+    throw new Error(`the token was not sent, because it would travel to ${plaintextHost} without TLS`);
   if (!/^[!-~]+$/.test(given)) throw new Error("a token has only ASCII letters, digits and punctuation");
   const found = await unary({ ...target(TIMEOUT_MS), token: given }, Access.method.whoAmI, {});
+  if (allowsPlaintext) sessionStorage.setItem(PLAINTEXT_CONSENT, "true");
   sessionStorage.setItem("token", (token = given));
   identity.set(found);
 }

@@ -43,12 +43,13 @@ export class Stage {
   /** What pages have called on their sockets, as ADDRESS/SERVICE/METHOD. */
   called = new Set();
 
-  /** Starts hosts with the chat on `main`, unless that is to be `empty`. */
-  async start({ hosts, closed, empty }) {
+  /** Starts hosts with the chat on `main`, unless that is to be `empty`. In the browser, `name` leads to loopback. */
+  async start({ hosts, closed, empty, name }) {
     const tokenFile = join(this.folder, "admin.token");
     writeFileSync(tokenFile, ADMIN);
     const access = `access = { required = ${!!closed}, admin_token_file = "${tokenFile}" }`;
-    this.hosts = startHosts(this.folder, hosts, Number(BASE_PORT), access);
+    const web = name ? `\nweb.allowed_names = ["${name}"]` : "";
+    this.hosts = startHosts(this.folder, hosts, Number(BASE_PORT), access + web);
     const flags = ["--json", "--host", this.hosts[0].client, "--token-file", tokenFile];
     const run = (...words) => promisify(execFile)(TELEGRAFT_BIN, [...words, ...flags]);
     /** Runs the command line as the admin. */
@@ -61,7 +62,11 @@ export class Stage {
     }
     this.browser = await chromium.launch({
       executablePath: CHROMIUM,
-      args: ["--disable-background-networking", "--no-proxy-server"],
+      args: [
+        "--disable-background-networking",
+        "--no-proxy-server",
+        ...(name ? [`--host-resolver-rules=MAP ${name} 127.0.0.1`] : []),
+      ],
     });
   }
 
@@ -106,7 +111,8 @@ export class Stage {
     );
     for (const kind of ["request", "websocket"])
       page.on(kind, (request) => {
-        if (!this.hosts.some(({ client }) => request.url().includes(`//${client}/`))) this.offenses.push(request.url());
+        if (![host, ...this.hosts].some(({ client }) => request.url().includes(`//${client}/`)))
+          this.offenses.push(request.url());
       });
     page.on("websocket", (socket) =>
       socket.on("framesent", ({ payload }) => {
