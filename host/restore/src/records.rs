@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use telegraft_directory::{ACCESS_REQUIRED_KEY, records};
+use telegraft_directory::{ACCESS_REQUIRED_KEY, ADMIN_ROLE, records};
 use telegraft_proto::{
     Selector,
-    internal::{ClusterRecords, RuleKind, SavedWebhook, Setting},
+    internal::{AccessKind, ClusterRecords, RuleKind, SavedWebhook, Setting},
 };
 
 use crate::plan::Plan;
@@ -32,12 +32,27 @@ pub fn access_configuration(plan: &Plan) -> ClusterRecords {
 
 /// The records that turn access control on. `None` unless a plan's records show that their cluster has had it.
 pub fn closing_records(plan: &Plan) -> Option<ClusterRecords> {
-    let saved = plan.records.as_ref()?;
-    let stored = saved.configuration.iter().find(|key| key.name == ACCESS_REQUIRED_KEY);
-    // With managed certificates, it is on by default.
-    let was_closed = stored.map_or(saved.client_authority.is_some(), |key| key.value == "true");
     let key = Setting { name: ACCESS_REQUIRED_KEY.to_owned(), value: "true".to_owned() };
-    was_closed.then(|| ClusterRecords { configuration: vec![key], ..access_configuration(plan) })
+    was_closed(plan.records.as_ref()?)
+        .then(|| ClusterRecords { configuration: vec![key], ..access_configuration(plan) })
+}
+
+/// Whether the cluster that has saved these records had access control.
+fn was_closed(saved: &ClusterRecords) -> bool {
+    if saved.has_access_control == Some(true) {
+        return true;
+    }
+    if let Some(stored) = saved.configuration.iter().find(|key| key.name == ACCESS_REQUIRED_KEY) {
+        return stored.value == "true";
+    }
+    // Records of 0.6.0 do not show what the hosts' files have set. An admin's token is of use only in a closed cluster,
+    // and lets its owner open the restored one.
+    let has_admin_token = saved
+        .access
+        .iter()
+        .any(|record| record.kind() == AccessKind::Token && record.grants.iter().any(|grant| grant == ADMIN_ROLE));
+    // With managed certificates, access control is on by default.
+    saved.client_authority.is_some() || (saved.has_access_control.is_none() && has_admin_token)
 }
 
 fn is_access_key(key: &Setting) -> bool {
@@ -48,6 +63,8 @@ fn is_access_key(key: &Setting) -> bool {
 /// the latter: a client's write would create an empty machine in the place of one that is still to be restored.
 fn split_around_machines(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
     saved.tenures.clear();
+    // Only the command line needs this field, and hosts of 0.6.0 refuse it.
+    saved.has_access_control = None;
     saved.configuration.retain(|key| !is_access_key(key));
     let last = ClusterRecords {
         endings: saved.endings.extract_if(.., |ending| records::needs_machines(ending)).collect(),
@@ -87,4 +104,23 @@ pub fn is_of_prefix(webhook: &SavedWebhook) -> bool {
 /// Whether the templates among these records let a write create a machine with this name.
 pub fn template_creates(saved: &ClusterRecords, name: &str) -> bool {
     saved.templates.iter().any(|one| one.quota > 0 && name.starts_with(Selector(&one.machines).stem()))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::internal::AccessRecord;
+
+    use super::*;
+
+    #[test]
+    fn an_admins_token_counts_as_access_control_only_if_the_records_do_not_say() {
+        for (has_access_control, grant, expected) in
+            [(None, "admin", true), (None, "read", false), (Some(false), "admin", false), (Some(true), "read", true)]
+        {
+            let grants = vec![grant.to_owned()];
+            let token = AccessRecord { kind: AccessKind::Token.into(), grants, ..AccessRecord::default() };
+            let saved = ClusterRecords { has_access_control, access: vec![token], ..ClusterRecords::default() };
+            assert_eq!(was_closed(&saved), expected, "{has_access_control:?} {grant}");
+        }
+    }
 }

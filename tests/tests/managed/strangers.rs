@@ -50,6 +50,7 @@ enum Way {
     RestoredOnPlainHost,
     RestoredIntoOpenCluster,
     RestoredAfterClosing,
+    RestoredWithoutHostSettings,
     CopiedDisk,
     Recovered,
 }
@@ -126,7 +127,10 @@ impl Way {
                 start_waiting_host(fleet, &["--recovery-file", text(&recovery_file)]).await?;
                 return fleet.ask(1, "cluster init --from all.tar").await.map(drop);
             }
-            Self::RestoredOnPlainHost | Self::RestoredIntoOpenCluster | Self::RestoredAfterClosing => {
+            Self::RestoredOnPlainHost
+            | Self::RestoredIntoOpenCluster
+            | Self::RestoredAfterClosing
+            | Self::RestoredWithoutHostSettings => {
                 return self.restore_without_tls(fleet).await;
             }
             Self::CopiedDisk => {
@@ -162,6 +166,12 @@ impl Way {
             add_plain_admin(fleet).await?;
             fleet.profile = PLAIN_ADMIN;
             fleet.ask(1, "cluster config access.required=true").await?;
+        } else if matches!(self, Self::RestoredWithoutHostSettings) {
+            create_open(fleet).await?;
+            add_plain_admin(fleet).await?;
+            fleet.profile = PLAIN_ADMIN;
+            fleet.start(1, &["--access-required", "true"])?;
+            fleet.until_healthy(1, 1).await?;
         } else {
             fleet.create().await?;
             add_plain_admin(fleet).await?;
@@ -225,6 +235,7 @@ strangers_get_nothing! {
     a_cluster_that_is_restored_on_a_plain_host_is_closed: RestoredOnPlainHost,
     a_cluster_that_is_restored_into_an_open_one_is_closed: RestoredIntoOpenCluster,
     a_cluster_that_was_closed_later_is_restored_closed: RestoredAfterClosing,
+    a_cluster_that_only_its_hosts_have_closed_is_restored_closed: RestoredWithoutHostSettings,
     a_copy_of_a_disk_is_closed: CopiedDisk,
     a_recovered_cluster_is_closed: Recovered,
 }

@@ -160,6 +160,7 @@ fn essential_records(records: &ClusterRecords) -> ClusterRecords {
         endings: records.endings.clone(),
         configuration: records.configuration.clone(),
         client_authority: records.client_authority.clone(),
+        has_access_control: records.has_access_control,
         ..essential
     }
 }

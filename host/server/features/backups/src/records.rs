@@ -39,6 +39,10 @@ pub fn records_for_backup(host: &HostState, keys: &Keys, state: &State) -> Resul
     let mut saved = records::from_state(state, |group| host.origin(group));
     // The origins of the machines come from this one.
     saved.cluster_id = host.member.cluster_id.to_string();
+    // Hosts of 0.6.0 refuse records with this field, as they refuse archived outcomes.
+    if state.supports(ClusterFeature::ArchivedOutcomes) {
+        saved.has_access_control = Some(host.live_settings().access.required);
+    }
     if keys.first_id().is_some() {
         for webhook in &mut saved.webhooks {
             encrypt(keys, webhook).ok_or_else(|| Refusal::defect("the secret of a webhook cannot be encrypted"))?;
@@ -84,7 +88,7 @@ pub async fn records_file(
     requester: &Requester<'_>,
     request: SaveRecords,
 ) -> Result<Bytes, Refusal> {
-    let SaveRecords { survivor, with_revisions, with_configuration, with_authority } = request;
+    let SaveRecords { survivor, with_revisions, with_configuration, with_authority, with_access_control } = request;
     let state = if survivor {
         requester.host.directory.current()
     } else {
@@ -104,6 +108,9 @@ pub async fn records_file(
         }
         if !with_authority {
             saved.client_authority = None;
+        }
+        if !with_access_control {
+            saved.has_access_control = None;
         }
         for digest in records::modules(&saved) {
             let unreadable =

@@ -39,7 +39,10 @@ pub async fn close_if_open(
     let created = creation.run(connection.access().create_token(connection.request(request))).await?;
     token::replace(&created.token)?;
     report.send(connection, closing, replace).await?;
-    stderr_line("note: the backup is of a cluster with access control. Further commands need a token of that cluster");
+    stderr_line(
+        "note: the backup is of a cluster with access control. Further commands need a token of that cluster, or that of \
+         the hosts' `access.admin_token_file`",
+    );
     Ok(true)
 }
 

@@ -45,7 +45,13 @@ fn client(connection: &Connection) -> RecordsClient<Channel> {
 /// Returns any other refusal.
 pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(Bytes, ClusterRecords)>, Failure> {
     let failed = |status| Failure::from_read_status("the backup of the cluster's records", &status);
-    let request = SaveRecords { survivor, with_revisions: true, with_configuration: true, with_authority: true };
+    let request = SaveRecords {
+        survivor,
+        with_revisions: true,
+        with_configuration: true,
+        with_authority: true,
+        with_access_control: true,
+    };
     let mut parts = match client(connection).save(connection.request(request)).await {
         Ok(parts) => parts.into_inner(),
         Err(status) => {
