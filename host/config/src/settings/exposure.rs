@@ -4,14 +4,17 @@ use std::{fmt, net::SocketAddr};
 
 use super::{Plaintext, PortTlsSettings, Settings};
 
-/// The error of a host that does not start, because it would let strangers in. It has one line for each way.
+/// The error of a host that does not start, because it would let strangers in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Exposed(Vec<String>);
+pub struct Exposed {
+    /// One line for each way in.
+    exposures: Vec<String>,
+}
 
 impl fmt::Display for Exposed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("this host does not start, because it would be insecure:")?;
-        for exposure in &self.0 {
+        for exposure in &self.exposures {
             write!(f, "\n  {exposure}")?;
         }
         f.write_str(
@@ -60,7 +63,7 @@ impl Settings {
             exposures.push(self.open_port_exposure());
         }
         exposures.extend(self.plaintext_exposures());
-        if self.insecure || exposures.is_empty() { Ok(()) } else { Err(Exposed(exposures)) }
+        if self.insecure || exposures.is_empty() { Ok(()) } else { Err(Exposed { exposures }) }
     }
 
     /// Whether anyone on the network can connect to the client port without a certificate.
