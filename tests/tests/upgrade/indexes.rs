@@ -108,6 +108,8 @@ async fn the_move_repairs_indexes_and_is_replayed_from_the_archive() -> Result<(
     // Duplicates must not stop a script that upgrades only a healthy cluster.
     ask(host, "duplicates", &["status"]).await?;
     ensure!(ids(host, "duplicates", "SELECT id FROM accounts WHERE email = 'ada@example.test'").await? == [1, 3]);
+    let export = at(host, &["export", &release.path("refused.db"), "--machine", "duplicates"]).await?;
+    ensure!(export.stderr.contains("export tables as CSV") && !export.stderr.contains("what to do"), "{export:?}");
 
     // The old index lacks row 1.
     let deletion = "DELETE FROM accounts WHERE id = (SELECT min(id) FROM accounts WHERE email = 'ada@example.test')";

@@ -82,11 +82,7 @@ impl MachineReader {
         let _priority = BackgroundWork::begin();
         let exported = on_large_stack(|| match what {
             Export::Database if let Some(duplicated) = self.duplicated_indexes().first() => {
-                Ok(Err(SelectError::Denied(format!(
-                    "no valid SQLite file can have these rows, because the UNIQUE index {} has duplicate keys: remove them \
-                     first, or export tables as CSV; see docs/operating/repair/indexes.md",
-                    duplicated.index
-                ))))
+                Ok(Err(SelectError::DuplicateKeys(duplicated.index.clone())))
             }
             Export::Database => self.export_database(path, cancellation).map(Ok),
             Export::Table(table, style) if table.eq_ignore_ascii_case(FILE_LIST) => {

@@ -44,6 +44,12 @@ pub enum SelectError {
     /// The statement may not be used.
     #[error("{0}")]
     Denied(String),
+    /// An export to a SQLite file is impossible, because this UNIQUE index has a key twice.
+    #[error(
+        "no valid SQLite file can have these rows, because the UNIQUE index {0} has duplicate keys: remove them first, or \
+         export tables as CSV; see docs/operating/repair/indexes.md"
+    )]
+    DuplicateKeys(String),
     /// The statement is too much work.
     #[error(
         "the statement needs more than {0} SQL steps: have it read fewer rows (a condition on an indexed column, a LIMIT)"

@@ -71,6 +71,7 @@ pub(super) fn to_refusal(error: SelectError) -> Refusal {
             with_table_missing(Refusal::bad_call(error.to_string()).with_cause_name(STATEMENT_INVALID))
         }
         SelectError::Denied(_) => Refusal::bad_call(error.to_string()).with_cause_name(STATEMENT_DENIED),
+        SelectError::DuplicateKeys(_) => Refusal::new(Cause::PreconditionFailed, error.to_string()),
         SelectError::TooMuchWork(_) => Refusal::new(
             Cause::Rejected(tonic::Code::ResourceExhausted),
             format!("{error}, or use `telegraft export FILE --query SQL`"),
