@@ -10,6 +10,7 @@
 //! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
 //! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
 //! | `core_modules` | the component of a file that has a core Wasm module |
+//! | `go_random` | fresh numbers from Go's `math/rand` in each call |
 //! | `stack_layout` | the refusal of a module whose stack can overflow into its data |
 //! | [`module_streams`] | the call of a module's stream |
 //! | [`local`], [`cert_folder`] | a cluster of child processes, and certificates |
@@ -26,6 +27,7 @@ pub mod descriptors;
 pub mod error_details;
 pub mod failure;
 pub mod files;
+mod go_random;
 pub mod local;
 pub mod machines;
 pub mod module_streams;

@@ -11,8 +11,8 @@ use telegraft_proto::v1::{ListModules, ModuleInfo, UploadModule, UploadedModule}
 use tokio_stream::StreamExt;
 
 use crate::{
-    connect::Connection, core_modules::make_component, failure::Failure, files, operation::Operation,
-    stack_layout::has_stack_above_data,
+    connect::Connection, core_modules::make_component, failure::Failure, files, go_random::redirect_math_rand,
+    operation::Operation, stack_layout::has_stack_above_data,
 };
 
 /// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
@@ -31,7 +31,7 @@ pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 pub fn read(file: &Path) -> Result<Bytes, Failure> {
     let mut bytes = files::read_bytes(file)?;
     if wasmparser::Parser::is_core_wasm(&bytes) {
-        bytes = make_component(bytes).map_err(|error| {
+        bytes = redirect_math_rand(bytes).and_then(make_component).map_err(|error| {
             let reason = chain(&*error);
             Failure::usage(format!("{}: this core Wasm module cannot become a component: {reason}", file.display()))
         })?;
