@@ -20,8 +20,6 @@ pub const FILES_MAX: usize = 10_000;
 
 /// How long the assets of a page are still served after another page has replaced it.
 pub const ASSET_RETENTION: Duration = Duration::from_hours(24);
-/// The length of the hashes that bundlers put into the names of files.
-const HASH_CHARACTERS: usize = 8;
 
 /// The header in which a browser says whether it navigates. It is sent only with TLS, and to this computer.
 const FETCH_MODE: &str = "sec-fetch-mode";
@@ -70,7 +68,7 @@ impl Page {
     /// deployment's `files`, it keeps the assets that neither this page nor one of the `newer` such pages has.
     /// Together, all such pages stay within the limits of one page.
     #[must_use]
-    pub fn retained_assets(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>]) -> Self {
+    pub fn retained_assets(&self, files: Vec<v1::PageFile>, newer: &[Arc<Self>], page_headers: &Headers) -> Self {
         let sizes = newer.iter().flat_map(|page| &page.0).map(|(path, file)| path.len() + file.content.len());
         let count = sizes.clone().count();
         let mut bytes = sizes.sum::<usize>();
@@ -78,7 +76,8 @@ impl Page {
         for v1::PageFile { path, content } in files {
             let is_replaced = self.0.contains_key(&path) || newer.iter().any(|page| page.0.contains_key(&path));
             let size = path.len() + content.len();
-            if is_asset(&path) && !is_replaced && bytes + size <= BYTES_MAX && count + kept.len() < FILES_MAX {
+            let fits = bytes + size <= BYTES_MAX && count + kept.len() < FILES_MAX;
+            if is_asset(&path, page_headers) && !is_replaced && fits {
                 bytes += size;
                 // It is copied, because a decoded file would keep the memory of its whole page.
                 kept.push(v1::PageFile { path, content: Bytes::copy_from_slice(&content) });
@@ -145,39 +144,18 @@ fn may_follow_link(path: &str, headers: &HeaderMap) -> bool {
 /// Whether the [assets of an earlier page](Page::retained_assets) may answer a request. They never answer that for a
 /// service worker, so that a removed one is not installed again.
 #[must_use]
-pub fn asks_for_asset(Parts { uri, headers, .. }: &Parts) -> bool {
-    is_asset(uri.path()) && !asks_for_document(headers) && !headers.contains_key("service-worker")
+pub fn asks_for_asset(Parts { uri, headers, .. }: &Parts, page_headers: &Headers) -> bool {
+    let path = uri.path().strip_prefix('/').and_then(crate::path::percent_decode).unwrap_or_default();
+    is_asset(&path, page_headers) && !asks_for_document(headers) && !headers.contains_key("service-worker")
 }
 
-/// Whether a bundler has named a file after its content, so that it is renamed with each change, and an open tab may
-/// still need the old one. If any other file disappears, it was removed on purpose.
-fn is_asset(path: &str) -> bool {
+/// Whether an open tab may need a file to keep working, and the project lets caches keep that file anyway. If any other
+/// file disappears, it may have been removed on purpose. A name cannot tell: `MyFamily` looks like a bundler's hash.
+fn is_asset(path: &str, page_headers: &Headers) -> bool {
     let file_type = content_type(path);
-    let is_bundled = ["text/javascript", "text/css", "application/wasm", "font/", "image/"]
-        .iter()
-        .any(|kind| file_type.starts_with(kind));
-    let name = path.rsplit('/').next().unwrap_or(path);
-    let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
-    is_bundled && (stem.split(['.', '-']).any(is_hexadecimal_hash) || ends_with_short_hash(stem, file_type))
-}
-
-/// Whether a part of a name is a hash such as webpack's `3f2a1b4c`. Digits alone are more likely a date.
-fn is_hexadecimal_hash(part: &str) -> bool {
-    part.len() >= HASH_CHARACTERS
-        && part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-        && part.bytes().any(|byte| byte.is_ascii_digit())
-        && part.bytes().any(|byte| byte.is_ascii_alphabetic())
-}
-
-/// Whether a name ends with a hash such as Vite's `-BxK3_a9Z` or esbuild's `-ZD4NQ2WA`. A capital after the first
-/// character tells such a hash from a word. Only a script's name may be the hash alone: cameras name pictures like that.
-fn ends_with_short_hash(stem: &str, file_type: &str) -> bool {
-    let Some((start, hash)) = stem.as_bytes().split_last_chunk::<HASH_CHARACTERS>() else { return false };
-    let is_separate = match start.last() {
-        Some(separator) => matches!(separator, b'-' | b'.'),
-        None => file_type.starts_with("text/javascript"),
-    };
-    is_separate
-        && hash.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-        && hash[1..].iter().any(u8::is_ascii_uppercase)
+    let is_code =
+        ["text/javascript", "text/css", "application/wasm", "font/"].iter().any(|kind| file_type.starts_with(kind));
+    let mut headers = HeaderMap::new();
+    page_headers.apply(path, &mut headers);
+    is_code && list_items(&headers, &header::CACHE_CONTROL).any(|directive| directive.eq_ignore_ascii_case("immutable"))
 }

@@ -203,35 +203,33 @@ fn headers_follow_the_served_file_and_the_narrowest_one_wins() {
 
 #[test]
 fn earlier_pages_keep_only_the_missing_assets_that_fit() {
-    let kept = "a-BxK3_a9Z.js a.3f2a1b4c.css a-BxK3_a9Z.woff a-BxK3_a9Z.png a-BxK3_a9Z.wasm";
-    let gone =
-        "same-BxK3_a9Z.js a.js a.png a-BxK3_a9Z.html a-BxK3_a9Z.csv a-BxK3_a9Z.json a-BxK3_a9Z.js.map robots.txt";
-    let current = Page::new(files("same-BxK3_a9Z.js"));
-    let newer = [Arc::new(current.retained_assets([files(kept), files(gone)].concat(), &[]))];
+    let immutable = headers(&[["/*", "cache-control", "immutable"]]).unwrap();
+    let kept = "a.js a.css a.woff a.wasm";
+    let gone = "same.js a.png a.svg a.html a.csv a.json a.js.map robots.txt";
+    let current = Page::new(files("same.js"));
+    let newer = [Arc::new(current.retained_assets([files(kept), files(gone)].concat(), &[], &immutable))];
     let has = |page: &Page, path: &str| get(page, &format!("/{path}")).is_some();
     assert!(kept.split(' ').all(|path| has(&newer[0], path)) && !gone.split(' ').any(|path| has(&newer[0], path)));
-    let [large, known, new] = ["large-BxK3_a9Z.png", "a-BxK3_a9Z.js", "b-BxK3_a9Z.js"];
-    let older =
-        current.retained_assets([vec![sized(large, BYTES_MAX - 40)], files(known), files(new)].concat(), &newer);
+    let [large, known, new] = ["large.wasm", "a.js", "b.js"];
+    let older_files = [vec![sized(large, BYTES_MAX - 40)], files(known), files(new)].concat();
+    let older = current.retained_assets(older_files, &newer, &immutable);
     assert_eq!([large, known, new].map(|path| has(&older, path)), [false, false, true]);
-    let asked = [
-        "/a-BxK3_a9Z.js",
-        "/a-BxK3_a9Z.js|service-worker: script",
-        "/a-BxK3_a9Z.png|sec-fetch-mode: navigate",
-        "/a-BxK3_a9Z.php",
-    ];
-    assert_eq!(asked.map(|one| asks_for_asset(&request(one))), [true, false, false, false]);
+    let asked = ["/a.js", "/a.js|service-worker: script", "/a.css|sec-fetch-mode: navigate", "/a.php"];
+    assert_eq!(asked.map(|one| asks_for_asset(&request(one), &immutable)), [true, false, false, false]);
 }
 
 #[test]
-fn only_a_name_with_a_hash_outlasts_its_page() {
-    let hashed = "assets/index-D-k3_a9Z.js chunk-ZD4NQ2WA.js main.3f2a1b4c.chunk.js 0.CkX1a2b3.css chunks/BxK3_a9Z.js \
-                  31d6cfe0d16ae931b73c.png";
-    let plain = "app.js team-portrait.png team-Portrait.png IMG_1234.png scan-20270110.png photo-2027-jan.png \
-                 3f2a1b4c/logo.png jquery-3.7.1.min.js";
-    for (paths, is_kept) in [(hashed, true), (plain, false)] {
+fn only_code_that_the_project_calls_immutable_outlasts_its_page() {
+    let own = [
+        ["/assets/*", "cache-control", "max-age=31536000, Immutable"],
+        ["/assets/admin.js", "cache-control", "max-age=60"],
+    ];
+    let own = headers(&own).unwrap();
+    let kept = "assets/index-D-k3_a9Z.js assets/index-abcdefgh.js %61ssets/a.css";
+    let gone = "photo-MyFamily.png assets/photo-MyFamily.png tools-MyScript.js assets/admin.js assets/%61dmin.js";
+    for (paths, is_kept) in [(kept, true), (gone, false)] {
         for path in paths.split(' ') {
-            assert_eq!(asks_for_asset(&request(&format!("/{path}"))), is_kept, "{path}");
+            assert_eq!(asks_for_asset(&request(&format!("/{path}")), &own), is_kept, "{path}");
         }
     }
 }

@@ -15,12 +15,14 @@ public = true
 
 [page.headers]
 "/*".x-frame-options = "DENY"
-"/assets/*".cache-control = "max-age=60"
+"/assets/*".cache-control = "max-age=60, immutable"
 "#;
 
 /// The endings of files with a hash in their names.
 const SCRIPT: &str = "-BxK3_a9Z.js";
 const TABLE: &str = "-BxK3_a9Z.csv";
+/// This name only looks as if it had one.
+const PICTURE: &str = "-MyFamily.png";
 
 /// Deploys a version of the page, with a script, a table and a picture that no other version has.
 async fn deploy(desk: &Desk, version: u8) -> Result<()> {
@@ -34,7 +36,7 @@ async fn deploy(desk: &Desk, version: u8) -> Result<()> {
         "index.html".to_owned(),
         format!("assets/{name}{SCRIPT}"),
         format!("assets/{name}{TABLE}"),
-        format!("assets/{name}.png"),
+        format!("assets/{name}{PICTURE}"),
     ] {
         fs::write(desk.0.file("page").join(path), format!("page {name}"))?;
     }
@@ -106,7 +108,7 @@ async fn open_tabs_keep_their_scripts_and_a_page_keeps_its_domain() -> Result<()
         deploy(&desk, version).await?;
     }
     assert_eq!([served(&desk, SCRIPT).await?, served(&desk, TABLE).await?], ["ABC", "C"]);
-    assert_eq!(served(&desk, ".png").await?, "C");
+    assert_eq!(served(&desk, PICTURE).await?, "C");
     desk.deploy("--rollback").await?;
     desk.serves(b'B').await?;
     assert_eq!([served(&desk, SCRIPT).await?, served(&desk, TABLE).await?], ["ABC", "B"]);

@@ -38,7 +38,7 @@ struct EarlierPage {
 /// The pages of one deployment.
 pub struct Pages {
     project: Project,
-    headers: Headers,
+    headers: Arc<Headers>,
     current: Option<LazyPage>,
     /// The newest first.
     earlier: OnceLock<Vec<EarlierPage>>,
@@ -59,7 +59,7 @@ impl Pages {
                 (Headers::default(), None)
             }
         };
-        Self { project, headers, current, earlier: OnceLock::new() }
+        Self { project, headers: Arc::new(headers), current, earlier: OnceLock::new() }
     }
 
     /// Whether these are still the pages of a project. The revision is compared too: after a rollback, the same
@@ -79,7 +79,7 @@ impl Pages {
         let Some(current) = &self.current else { return Ok(None) };
         let current = current.load(machines, &self.project.name, Page::new).await?;
         let response = current.get(request, fallback, &self.headers);
-        if response.is_some() || !page::asks_for_asset(request) {
+        if response.is_some() || !page::asks_for_asset(request, &self.headers) {
             return Ok(response);
         }
         let directory = machines.host.directory.current();
@@ -93,8 +93,9 @@ impl Pages {
             }
             let current = current.clone();
             let known = newer.clone();
-            let page =
-                stored.load(machines, &self.project.name, move |files| current.retained_assets(files, &known)).await?;
+            let headers = self.headers.clone();
+            let keep_assets = move |files| current.retained_assets(files, &known, &headers);
+            let page = stored.load(machines, &self.project.name, keep_assets).await?;
             if let Some(response) = page.get(request, "", &self.headers) {
                 return Ok(Some(response));
             }
