@@ -320,8 +320,6 @@ class Module:
         self.name = description.NAME
         self.version = description.VERSION
         self.service = description.SERVICE
-        #: Whether the project has `checks = "strict"`. The build of an earlier release does not say.
-        self.is_strict = getattr(description, "IS_STRICT", False)
         self.schema = len(migrations)
         self._migrations = [as_migration(step) for step in migrations]
         backfills.check_backfills(self._migrations)

@@ -396,8 +396,7 @@ class Machine:
         wishes = self.store.wishes = wishes or Wishes(self.module, None)
         entry.begin(self.index, self.time_us, entropy, is_read)
         try:
-            is_strict = getattr(self.module, "is_strict", False)
-            with variables.watching_variables(is_strict), zones.without_system_zones(is_strict):
+            with variables.resetting_variables(), zones.without_system_zones():
                 return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
         except Failure as failure:
             failure._hand_over(self.store)

@@ -1,4 +1,4 @@
-"""Undoes or reports what a call in a native test has written to a module's memory. On a host, each call starts from the build's image.
+"""Undoes what a call in a native test has written to a module's memory. On a host, each call starts from the build's image.
 
 This covers the globals of the author's files, and what they lead to. Objects of packages stay as they are: they may have state that
 Python cannot reach, and a partial reset could break them.
@@ -18,8 +18,6 @@ from typing import Any, NamedTuple
 class _Part(NamedTuple):
     """A part of the memory, as it was before a call."""
 
-    #: The first global that leads to it.
-    variable: str
     has_changed: Callable[[], bool]
     restore: Callable[[], object]
 
@@ -41,9 +39,6 @@ _large_objects: dict[int, object] = {}
 # The variables that have had their warning for such an object.
 _large_variables: set[str] = set()
 
-# The variables whose change has had its warning.
-_reported: set[str] = set()
-
 
 @functools.cache
 def _is_source(file: str) -> bool:
@@ -63,27 +58,22 @@ def note_sources() -> None:
 
 
 class _Snapshot:
-    def __init__(self, skipped_variables: set[str]) -> None:
-        self._skipped_variables = skipped_variables
+    def __init__(self) -> None:
         self.parts: list[_Part] = []
         self._source_names = {module.__name__ for module in _sources.values()}
         self._pending: list[object] = []
         # It holds the objects, so that no other one gets the same id.
         self._visited: dict[int, object] = {}
-        self._variable = ""
         for module in _sources.values():
             self._save_globals(module)
 
     def _save_globals(self, module: ModuleType) -> None:
         for name, value in _attributes_of(module).items():
-            self._variable = f"{module.__name__}.{name}"
-            if self._variable not in self._skipped_variables:
-                self._save_attribute(module, name, value)
-                self._save_data(value)
-        self._variable = f"the globals of {module.__name__}"
+            self._save_attribute(module, name, value)
+            self._save_data(f"{module.__name__}.{name}", value)
         self._save_attribute_names(module)
 
-    def _save_data(self, root: object) -> None:
+    def _save_data(self, variable: str, root: object) -> None:
         """Saves what the value of a global leads to, unless that is too much."""
         part_count = len(self.parts)
         visited: dict[int, object] = {}
@@ -96,13 +86,13 @@ class _Snapshot:
             self._save(value)
             if len(self._pending) > _VALUES_MAX:
                 _large_objects[id(root)] = root
-                _warn_of_size(self._variable)
+                _warn_of_size(variable)
                 del self.parts[part_count:]
                 return
         self._visited.update(visited)
 
     def _add(self, has_changed: Callable[[], bool], restore: Callable[[], object]) -> None:
-        self.parts.append(_Part(self._variable, has_changed, restore))
+        self.parts.append(_Part(has_changed, restore))
 
     def _save(self, value: Any) -> None:
         kind = type(value)
@@ -181,29 +171,18 @@ def _attributes_of(owner: ModuleType | type) -> dict[str, object]:
 def _warn_of_size(variable: str) -> None:
     if variable not in _large_variables:
         _large_variables.add(variable)
-        effect = "so tests neither undo nor report changes to them. A host forgets them after each call"
+        effect = "so tests do not undo changes to them. A host forgets them after each call"
         print(f"warning: {variable} has more than {_VALUES_MAX:,} values, {effect}", file=sys.stderr)
 
 
-def _warn_of_change(variable: str) -> None:
-    if variable not in _reported:
-        _reported.add(variable)
-        advice = 'With checks = "strict" in telegraft.toml, a test behaves like a host here'
-        print(f"warning: a call has changed {variable}, and a host would forget that after the call. {advice}", file=sys.stderr)
-
-
 @contextlib.contextmanager
-def watching_variables(is_strict: bool) -> Iterator[None]:
-    """For a call in a native test. With strict checks its changes are undone, and otherwise each variable gets one warning."""
+def resetting_variables() -> Iterator[None]:
+    """Undoes the changes of a call in a native test."""
     note_sources()
-    # A variable that is not reset may grow with each call, so it is no longer watched after its warning.
-    snapshot = _Snapshot(set() if is_strict else _reported)
+    snapshot = _Snapshot()
     try:
         yield
     finally:
         # A test may be iterating over a container, so an unchanged one is left alone.
         for part in [part for part in snapshot.parts if part.has_changed()]:
-            if is_strict:
-                part.restore()
-            else:
-                _warn_of_change(part.variable)
+            part.restore()

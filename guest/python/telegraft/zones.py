@@ -27,9 +27,9 @@ def use_packaged_zones() -> None:
 
 
 @contextlib.contextmanager
-def without_system_zones(is_strict: bool) -> Iterator[None]:
-    """For a call in a native test. With strict checks and without the package, it finds no zone, as on a host. The test's own code does."""
-    if FOLDER is not None or not is_strict:
+def without_system_zones() -> Iterator[None]:
+    """For a call in a native test. Without the package, it finds no zone, as on a host. The test's own code does."""
+    if FOLDER is not None:
         yield
         return
     import zoneinfo

@@ -11,7 +11,7 @@ import { ON_STREAM, type AnyModule } from "./module.js";
 import { OpenStream, WaitingCall, type Observer } from "./native/calls.js";
 import { withModuleGlobals } from "./native/globals.js";
 import { MemoryStore, type Emitted, type PendingAlarm } from "./native/store.js";
-import { saveVariables, watchVariables } from "./native/variables.js";
+import { saveVariables } from "./native/variables.js";
 import type { Port } from "./network.js";
 import { ServerRequest, failed, responded, type Outgoing, type Pending, type Retried, type ServerResponse } from "./pending.js";
 import { contentOfCallback, type Outcome } from "./results.js";
@@ -232,7 +232,7 @@ export class Machine<S extends Service = Service> {
     }
     const run = (step: Uint8Array, isRead: boolean): Uint8Array =>
       isRead
-        ? this.store.read(this.#readContext(), () => asModule(this.module.name, () => this.#exchange("read", ON_STREAM, step, caller)))
+        ? this.store.read(this.#readContext(), () => asModule(() => this.#exchange("read", ON_STREAM, step, caller)))
         : this.#write(() => this.#exchange("apply", ON_STREAM, step, caller));
     const stream = new OpenStream<unknown, Output<S, Name>>(method as unknown as Method, run, this.#observers);
     if (fields !== undefined || !method.streamsRequests) {
@@ -286,7 +286,7 @@ export class Machine<S extends Service = Service> {
 
   /** Undefined if the read waits. */
   #tryRead<Name extends MethodName<S>>(method: Name, request: Uint8Array, caller: Caller | undefined): Reply<S, Name> | undefined {
-    const reply = this.store.read(this.#readContext(), () => asModule(this.module.name, () => this.#call("read", method, request, caller)));
+    const reply = this.store.read(this.#readContext(), () => asModule(() => this.#call("read", method, request, caller)));
     return this.store.waits ? undefined : reply;
   }
 
@@ -465,7 +465,7 @@ export class Machine<S extends Service = Service> {
 
   /** Runs an entry, and keeps its events and calls if it succeeds. */
   #enter<T>(kind: "write" | "migration", run: () => T): T {
-    const reply = this.store.write(this.#context(), () => asModule(this.module.name, run), kind);
+    const reply = this.store.write(this.#context(), () => asModule(run), kind);
     this.#emitted.push(...this.store.emitted.map((emitted, number) => ({ position: `${this.index}.${number}`, ...emitted })));
     for (const made of this.store.made) {
       const id = ++this.store.lastCall;
@@ -488,21 +488,13 @@ function answered<Reply>(method: string, reply: Reply | undefined): Reply {
   return reply;
 }
 
-/** The names of the modules whose projects have `checks = "strict"`. */
-const strictModules = new Set<string>();
-
-/** For `.telegraft/testing.ts`. With strict checks, a call gets a host's limits on memory and globals. Otherwise it gets warnings. */
-export function useChecks(moduleName: string, isStrict: boolean): void {
-  strictModules[isStrict ? "add" : "delete"](moduleName);
-}
-
-function asModule<T>(moduleName: string, run: () => T): T {
-  const isStrict = strictModules.has(moduleName);
-  const afterCall = isStrict ? saveVariables() : watchVariables();
+/** Runs a call with a host's globals, and undoes what it has written to memory. */
+function asModule<T>(run: () => T): T {
+  const restoreVariables = saveVariables();
   try {
-    return withModuleGlobals(isStrict, () => withEntrySources(run));
+    return withModuleGlobals(() => withEntrySources(run));
   } finally {
-    afterCall();
+    restoreVariables();
   }
 }
 

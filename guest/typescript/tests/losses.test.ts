@@ -43,7 +43,7 @@ const CASES: [returned: string, problem?: string][] = [
   ["{ scores: (bigint | number)[] }", "can return a bigint for scores.*, whose floating-point field rounds large integers"],
 ];
 
-test("a reply that would lose or invent a value is an error in a strict project, and otherwise a warning", (context) => {
+test("a reply that would lose or invent a value is an error", (context) => {
   const folder = mkdtempSync(join(tmpdir(), "losses-"));
   context.after(() => rmSync(folder, { recursive: true }));
   process.chdir(folder);
@@ -54,9 +54,12 @@ test("a reply that would lose or invent a value is an error in a strict project,
   context.mock.method(console, "error", (text: string) => lines.push(text.slice(0, text.lastIndexOf(": "))));
   for (const [returned, problem] of CASES) {
     writeFileSync("module.ts", `${HEAD}\ndeclare const get: () => ${returned};\nexport default new Module({ queries: { get } });`);
-    checkReplies(openProject(), SERVICE, false);
-    assert.deepEqual(lines.splice(0), problem ? [`warning: module.ts:2: get ${problem}`] : [], returned);
+    const check = () => checkReplies(openProject(), SERVICE);
+    if (problem) {
+      assert.throws(check, /replies would lose or invent values/);
+    } else {
+      check();
+    }
+    assert.deepEqual(lines.splice(0), problem ? [`error: module.ts:2: get ${problem}`] : [], returned);
   }
-  assert.throws(() => checkReplies(openProject(), SERVICE, true), /replies would lose or invent values/);
-  assert.match(lines[0], /^error: module.ts:2: get can return a bigint/);
 });

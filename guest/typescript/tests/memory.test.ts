@@ -11,10 +11,7 @@ import { create, toBinary } from "@bufbuild/protobuf";
 import { FileDescriptorSetSchema } from "@bufbuild/protobuf/wkt";
 
 import { Module } from "../src/index.js";
-import { Machine, useChecks } from "../src/testing.js";
-
-useChecks("strict", true);
-useChecks("earlier", false);
+import { Machine } from "../src/testing.js";
 
 /** Imports a file of a new project. */
 async function imported(context: TestContext, path: string, source: string) {
@@ -29,8 +26,9 @@ async function imported(context: TestContext, path: string, source: string) {
   return import(pathToFileURL(file).href);
 }
 
-/** Runs a function as a call of the module with this name. */
-function call(name: string, run: () => void): void {
+/** Runs a function as a call of a module. */
+function call(run: () => void): void {
+  const name = "memory";
   const file = [{ name, syntax: "proto3", service: [{ name: "Memory" }] }];
   const service = toBinary(FileDescriptorSetSchema, create(FileDescriptorSetSchema, { file }));
   new Machine(new Module({ name, version: "1", service, imported: [] }, { migrations: [() => void run()] }));
@@ -42,50 +40,27 @@ test("a test can loop over a Set or a Map of the module", async (context) => {
     const seen: string[] = [];
     for (const key of collection.keys()) {
       assert.ok(seen.push(key) <= 2, "the loop does not end");
-      call("strict", () => [roles.add("c"), ranks.set("a", 5).set("c", 3)]);
+      call(() => [roles.add("c"), ranks.set("a", 5).set("c", 3)]);
     }
     assert.deepEqual(seen, ["a", "b"]);
   }
-  call("strict", () => [roles.delete("a"), ranks.delete("a")]);
+  call(() => [roles.delete("a"), ranks.delete("a")]);
   assert.deepEqual([...roles, ...ranks], ["a", "b", ["a", 1], ["b", 2]]);
 });
 
-/** The warnings that a function prints. */
-function warningsOf(context: TestContext, run: () => void): string[] {
-  const write = context.mock.method(process.stderr, "write", () => true);
-  try {
-    run();
-    return write.mock.calls.map((written) => String(written.arguments[0]));
-  } finally {
-    write.mock.restore();
-  }
-}
-
-const HELPER = `
-  export const lines = [];
-  export let count = 0;
-  export function log() {
-    count += 1;
-    clearTimeout(setTimeout(() => {}, 1));
-    lines.push(Buffer.from("a").toString("hex") + "a".localeCompare("b", "de"));
-  }`;
-
-test("without strict checks, a call keeps its memory and the globals of Node.js, and each difference has one warning", async (context) => {
-  const helper = await imported(context, "helpers.ts", HELPER);
-  const warnings = warningsOf(context, () => [call("earlier", helper.log), call("earlier", helper.log)]);
-  assert.deepEqual([helper.lines, helper.count], [["61-1", "61-1"], 2]);
-  const subjects = ["setTimeout is not", "clearTimeout is not", "Buffer is not", "localeCompare with", "changed lines,", "changed count,"];
-  assert.deepEqual(warnings.map((warning) => subjects.find((subject) => warning.includes(subject))), subjects);
-  assert.throws(() => call("earlier", () => (1).toLocaleString()), /toLocaleString is not available/);
-  assert.throws(() => call("strict", helper.log), /setTimeout is not available/);
-  assert.equal(helper.count, 2);
+test("a call lacks the globals of Node.js, and its variables are reset also if it fails", async (context) => {
+  const source = "export let count = 0; export function log() { count += 1; setTimeout(() => {}, 1); }";
+  const helper = await imported(context, "helpers.ts", source);
+  assert.throws(() => call(helper.log), /setTimeout is not available/);
+  assert.throws(() => call(() => (1).toLocaleString()), /toLocaleString is not available/);
+  assert.equal(helper.count, 0);
 });
 
-test("the files of tests keep their memory and see Buffer, also with strict checks", async (context) => {
+test("the files of tests keep their memory and see Buffer", async (context) => {
   const source = "export const kinds = []; export const note = () => kinds.push(typeof Buffer);";
   for (const path of ["a.test.ts", "a.spec.ts", "test/helpers.ts", "tests/shared/helpers.ts", "latest/module.ts"]) {
     const { kinds, note } = await imported(context, path, source);
-    call("strict", note);
+    call(note);
     assert.deepEqual(kinds, path === "latest/module.ts" ? [] : ["function"], path);
   }
 });
@@ -95,9 +70,9 @@ test("large data is read once, and the data beside it is still reset", async (co
     export const cities = Array.from({ length: 20_000 }, (_, zip) => ({ zip }));
     export const state = { cities, count: 0 };`;
   const { cities, state } = await imported(context, "module.ts", source);
-  call("strict", () => (state.count += 1));
+  call(() => (state.count += 1));
   const ownKeys = context.mock.method(Reflect, "ownKeys");
-  call("strict", () => (state.count += 1));
+  call(() => (state.count += 1));
   assert.ok(ownKeys.mock.callCount() < 100, `${ownKeys.mock.callCount()} objects were read`);
   assert.deepEqual([state.count, cities.length], [0, 20_000]);
 });
@@ -105,8 +80,8 @@ test("large data is read once, and the data beside it is still reset", async (co
 test("a variable that is too large to reset gets one warning", async (context) => {
   await imported(context, "module.ts", "export const streets = Array.from({ length: 20_000 }, (_, number) => number);");
   const write = context.mock.method(process.stderr, "write", () => true);
-  call("strict", () => 0);
-  call("strict", () => 0);
+  call(() => 0);
+  call(() => 0);
   const warnings = write.mock.calls.filter((one) => /streets.* has more than 10,000 values/.test(String(one.arguments[0])));
   assert.equal(warnings.length, 1);
 });
@@ -115,9 +90,9 @@ test("a JSON file is reset as a whole, unless it is large", async (context) => {
   const places = Object.fromEntries(Array.from({ length: 20_000 }, (_, zip) => [`zip${zip}`, { zip }]));
   await imported(context, "places.json", JSON.stringify(places));
   const { default: settings } = await imported(context, "settings.json", '{ "limits": { "rooms": 1 }, "name": "a" }');
-  call("strict", () => (settings.limits.rooms += 1));
+  call(() => (settings.limits.rooms += 1));
   const ownKeys = context.mock.method(Reflect, "ownKeys");
-  call("strict", () => (settings.limits.rooms += 1));
+  call(() => (settings.limits.rooms += 1));
   assert.ok(ownKeys.mock.callCount() < 100, `${ownKeys.mock.callCount()} objects were read`);
   assert.equal(settings.limits.rooms, 1);
 });

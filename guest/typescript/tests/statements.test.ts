@@ -29,7 +29,7 @@ async function findings(context: TestContext, files: Record<string, string>, sql
 }
 
 /** Checks the files in a new working directory. Returns the first line of each finding, and then the failure. */
-async function allFindings(context: TestContext, files: Record<string, string>, settings: { sql: "checked" | "warn"; isStrict?: boolean }): Promise<string[]> {
+async function allFindings(context: TestContext, files: Record<string, string>, settings: { sql: "checked" | "warn" }): Promise<string[]> {
   const folder = mkdtempSync(join(tmpdir(), "statements-"));
   context.after(() => rmSync(folder, { recursive: true }));
   process.chdir(folder);
@@ -220,7 +220,7 @@ function withBookings(calls: string[]): Record<string, string> {
   return { "module.ts": `function onAlarm(store) {\n${calls.join(";\n")} }\n${module}` };
 }
 
-test("a column that a row would lose is an error in a strict project, and otherwise a warning", async (context) => {
+test("a column that a row would lose is an error", async (context) => {
   const join = "FROM bookings b JOIN rooms r ON r.id = room_id WHERE b.id = 1";
   const files = withBookings([
     `store.query("SELECT * ${join}")`,
@@ -230,11 +230,10 @@ test("a column that a row would lose is an error in a strict project, and otherw
     `store.rows("SELECT * ${join}"); store.query("SELECT b.*, r.id AS room ${join}")`,
     'store.query("SELECT * FROM bookings JOIN rooms USING (id) WHERE id = 1"); function one(db, sql) { return db.first(sql); }',
   ]);
-  const expected = (level: string) => [...[2, 3, 4].map((line) => `${level}: module.ts:${line}: several columns have the name id`), `${level}: module.ts:5: a row cannot keep a column with the name __proto__`];
+  const expected = [...[2, 3, 4].map((line) => `error: module.ts:${line}: several columns have the name id`), `error: module.ts:5: a row cannot keep a column with the name __proto__`];
   const beginnings = async (settings: Parameters<typeof allFindings>[2]) => (await allFindings(context, files, settings)).map((line) => line.split(/, and a row|: rename/)[0]);
-  assert.deepEqual(await beginnings({ sql: "checked" }), expected("warning"));
   for (const sql of ["checked", "warn"] as const) {
-    assert.deepEqual(await beginnings({ sql, isStrict: true }), [...expected("error"), "rows would lose or invent values"]);
+    assert.deepEqual(await beginnings({ sql }), [...expected, "rows would lose or invent values"]);
   }
 });
 
@@ -242,13 +241,14 @@ test("a stated type must fit the columns, also after an edit of the type alone",
   const problems = async (type: string): Promise<string[]> => {
     const files = withBookings([`/* é😀 */ store.first<${type}>("SELECT id, note FROM bookings WHERE id = 1")`]);
     const lines = await allFindings(context, files, { sql: "checked" });
-    return lines.map((line) => line.replace("warning: module.ts:2: the stated type has ", "").split(": correct")[0]);
+    return lines.map((line) => line.replace("error: module.ts:2: the stated type has ", "").split(": correct")[0]);
   };
   assert.deepEqual(await problems("{ id: bigint; note: 'a' | 'b' | null; more?: string }"), []);
   assert.deepEqual(await problems("{ id: number; note: string; title: string }"), [
     "id as number, but the column is bigint",
     "note as string, but the column is string | null",
     "title, but the statement has no such column",
+    "rows would lose or invent values",
   ]);
 });
 
@@ -287,7 +287,7 @@ test("each statement of a call that may read a whole table gets a warning, in ea
   const files = withBookings([...statements.map((sql) => `store.query("${sql}")`), ...silentCalls]);
   // The second build reuses what the first has found.
   for (let build = 0; build < 2; build++) {
-    const lines = await allFindings(context, files, { sql: "checked", isStrict: true });
+    const lines = await allFindings(context, files, { sql: "checked" });
     const warned = lines.map((line) => SCAN.exec(line) ?? assert.fail(line)).map(([, line, table]) => [statements[Number(line) - 2], table]);
     assert.deepEqual(warned, Object.entries(scanned).filter(([, table]) => table));
   }

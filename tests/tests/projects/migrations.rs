@@ -26,12 +26,11 @@ fn migrating(schema: u32, migration: &'static str) -> Result<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_strict_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed() -> Result<()> {
+async fn a_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed() -> Result<()> {
     let desk = Desk::start(1).await?;
-    let write_project =
-        |checks: &str| fs::write(desk.0.file("telegraft.toml"), format!("checks = '{checks}'\n{MACHINES}"));
+    let write_project = |checks: &str| fs::write(desk.0.file("telegraft.toml"), format!("{checks}\n{MACHINES}"));
     let run = async |line: &str| desk.0.run(1, ADMIN, line).await;
-    write_project("strict")?;
+    write_project("")?;
     fs::write(desk.0.file("a.wasm"), FILLED.build()?)?;
     desk.deploy("").await?;
     for name in ["t/1", "t/2"] {
@@ -53,13 +52,10 @@ async fn a_strict_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed(
     assert_eq!(tried["edited_migration"]["kind"], "edited");
     assert_eq!(tried.get("edited_parameters"), Some(&json!(null)));
 
-    write_project("always")?;
-    refused(&run(deploy).await?, &["the key checks must be"])?;
-    write_project("warn")?;
-    let warned = run(&format!("{deploy} --dry-run")).await?;
-    ensure!(warned.code == 0 && warned.stdout.contains("warning: loses 6 rows of t"), "{warned:?}");
+    write_project("checks = 'warn'")?;
+    refused(&run(deploy).await?, &["delete the key checks"])?;
 
-    write_project("strict")?;
+    write_project("checks = 'strict'")?;
     desk.run("module activate FOLDER/a.wasm --allow-data-loss t --machine t/1").await?;
     desk.run(&format!("{deploy} --allow-data-loss t")).await?;
     refused(&run("sql SELECT*FROM(t) --machine t/2").await?, &["no such table"])?;
@@ -108,7 +104,7 @@ async fn a_rollback_whose_downgrade_fails_names_the_way_out() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rehearsal_fails_for_other_rows_only_if_it_is_strict_and_they_are_not_accepted() -> Result<()> {
+async fn a_rehearsal_fails_for_other_rows_unless_they_are_accepted() -> Result<()> {
     let desk = Desk::start(1).await?;
     let addition = b"SET balance = balance + ?1";
     let start = TELLER.windows(addition.len()).position(|window| window == addition).context("no such statement")?;
@@ -125,11 +121,10 @@ async fn a_rehearsal_fails_for_other_rows_only_if_it_is_strict_and_they_are_not_
         Ok(())
     };
     expect("good.wasm --strict", 0, &["passed: replies, rows"]).await?;
-    expect("bad.wasm", 0, &["balance = 5", "balance = -5", "warning: the modules differ in table:totals"]).await?;
+    expect("bad.wasm", 1, &["balance = 5", "balance = -5", "failed: the modules differ in table:totals"]).await?;
     expect("bad.wasm --strict", 1, &["failed", "--accept table:totals"]).await?;
     expect("bad.wasm --accept events", 1, &["failed"]).await?;
     expect("bad.wasm --accept table:totals", 0, &["all differences are accepted"]).await?;
-    fs::write(desk.0.file("telegraft.toml"), "name = 'desk'\nchecks = 'strict'")?;
     expect("bad.wasm --json", 1, &["effect_differences", "balance = -5"]).await?;
     desk.0.cluster.passed()
 }
@@ -152,7 +147,7 @@ async fn a_rehearsal_says_that_its_migrations_have_not_met_the_present_data() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_strict_rehearsal_fails_if_a_write_changes_too_many_rows_to_compare_them() -> Result<()> {
+async fn a_rehearsal_fails_if_a_write_changes_too_many_rows_to_compare_them() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     let host = cluster.client(1)?.clone();
     let columns: Vec<_> = (0..100).map(|number| format!("c{number}")).collect();
@@ -167,8 +162,7 @@ async fn a_strict_rehearsal_fails_if_a_write_changes_too_many_rows_to_compare_th
         write(&host, RUN, sql).await?;
     }
     for (flags, code, words) in [
-        ("", 0, "warning: the rows of 1 write are too many to compare"),
-        ("--strict", 1, "add --accept large-writes"),
+        ("", 1, "add --accept large-writes"),
         ("--accept large-writes", 0, "passed, but the rows of large writes were not compared"),
     ] {
         let mut arguments = vec!["module", "rehearse", &*path, "--last", "1"];
@@ -179,9 +173,8 @@ async fn a_strict_rehearsal_fails_if_a_write_changes_too_many_rows_to_compare_th
     cluster.passed()
 }
 
-/// Lets `dev --start-over` follow a branch with fewer migrations, and checks which machines it has `emptied`. Returns its
-/// standard error.
-async fn follow_shorter_branch(checks: &str, emptied: &[&str]) -> Result<String> {
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_also_empties_the_machines_that_refer_to_the_data_of_a_shorter_branch() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let ports = DevPorts::reserve()?;
     let project = folder.path().join("desk");
@@ -192,30 +185,17 @@ async fn follow_shorter_branch(checks: &str, emptied: &[&str]) -> Result<String>
         machines.a.module = 'a.wasm'
         machines.caller = { module = 'other.wasm', calls = ['a'] }
         machines.unrelated.module = 'other.wasm'";
-    fs::write(project.join("telegraft.toml"), format!("{checks}\n{file}"))?;
+    fs::write(project.join("telegraft.toml"), file)?;
     let mut dev = Dev::start_with(&ports, &["--start-over", "--project"], &project, folder.path(), PATIENCE).await?;
     dev.event("deployed", PATIENCE).await?;
 
     fs::write(project.join("a.wasm"), FILLED.build()?)?;
     let failed = dev.event("failed", PATIENCE).await?.to_string();
     ensure!(failed.contains("the data has had 2 migrations"), "{failed}");
-    assert_eq!(dev.event("started_over", PATIENCE).await?["machines"], json!(emptied));
+    assert_eq!(dev.event("started_over", PATIENCE).await?["machines"], json!(["a", "caller"]));
     dev.event("deployed", PATIENCE).await?;
     dev.ask(1, &["sql", "SELECT v FROM t", "--machine", "a"]).await?.json()?;
-    let errors = dev.errors();
     ensure!(dev.stop().await?.success());
-    Ok(errors)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn with_strict_checks_dev_also_empties_the_machines_that_refer_to_the_data() -> Result<()> {
-    follow_shorter_branch("checks = 'strict'", &["a", "caller"]).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn without_strict_checks_dev_only_names_the_machines_that_refer_to_the_data() -> Result<()> {
-    let errors = follow_shorter_branch("", &["a"]).await?;
-    ensure!(errors.contains("starting over keeps the data of caller,"), "{errors}");
     Ok(())
 }
 

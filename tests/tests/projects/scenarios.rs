@@ -1,4 +1,4 @@
-//! What a project's file means for its scenarios.
+//! The checks of a scenario that the command line runs.
 
 use std::fs;
 
@@ -19,7 +19,7 @@ by = "5s"
 "#;
 
 #[tokio::test]
-async fn a_scenario_without_the_key_checks_has_those_of_its_project() -> Result<()> {
+async fn a_failing_alarm_fails_a_scenario_and_no_key_makes_it_a_warning() -> Result<()> {
     let project = tempfile::tempdir()?;
     let path_of = |name: &str| project.path().join(name).to_string_lossy().into_owned();
     let module = path_of("beacon.wasm");
@@ -27,15 +27,14 @@ async fn a_scenario_without_the_key_checks_has_those_of_its_project() -> Result<
     let cache = path_of("cache");
     fs::write(&module, BEACON)?;
     fs::create_dir(path_of("scenarios"))?;
-    for (project_key, scenario_key, code) in
-        [("checks = 'strict'", "", 1), ("checks = 'strict'", "checks = 'warn'", 0), ("", "", 0)]
+    for (key, code, words) in
+        [("", 1, "has failed: "), ("checks = 'warn'", 2, "lease.toml:1: checks are always strict")]
     {
-        fs::write(path_of("telegraft.toml"), format!("name = 'beacon'\n{project_key}"))?;
-        fs::write(&scenario, format!("{scenario_key}{FAILING_ALARM}"))?;
+        fs::write(&scenario, format!("{key}{FAILING_ALARM}"))?;
         let arguments = ["module", "test", &module, "--scenario", &scenario, "--seeds", "1", "--cache", &cache];
         let ran = telegraft(&arguments).await?;
-        let is_reported = [&ran.stdout, &ran.stderr].iter().any(|text| text.contains("has failed: "));
-        ensure!(ran.code == code && is_reported, "{project_key:?} and {scenario_key:?}: {ran:?}");
+        let is_reported = [&ran.stdout, &ran.stderr].iter().any(|text| text.contains(words));
+        ensure!(ran.code == code && is_reported, "{key:?}: {ran:?}");
     }
     Ok(())
 }

@@ -55,13 +55,12 @@ export class Module<C = unknown, Q = unknown, H extends Handlers = None, I = unk
 const TESTING = `${HEAD}
 import * as library from "@telegraft/module/testing";
 
-import { isStrict, name, program } from "./description.js";
+import { program } from "./description.js";
 import type { CallName, MethodName, Service } from "./index.js";
 
 export * from "@telegraft/module/testing";
 
 library.useProgram(program);
-library.useChecks(name, isStrict);
 
 export const Machine = library.Machine<Service>;
 export type Machine = library.Machine<Service>;
@@ -77,7 +76,6 @@ export const version: string;
 export const service: Uint8Array;
 export const imported: string[][];
 export const program: string | undefined;
-export const isStrict: boolean;
 `;
 
 /** These types of the library for the module's service. With `names`, each takes one of that type. */

@@ -134,38 +134,32 @@ function withoutLibrary({ code, files }: RawBundle): string {
   return parts.join("");
 }
 
-/**
- * A project of an earlier release lacks the zones.
- * It must still build unless it has strict checks, because a package that names them may be used only in UTC.
- */
-async function canAddZones(isStrict: boolean): Promise<boolean> {
+async function requireZoneData(): Promise<void> {
   const { hasZoneData } = await import("../native/zone-table.js");
-  if (hasZoneData()) {
-    return true;
+  if (!hasZoneData()) {
+    throw new Mistake("the module uses time zones, but the project lacks their rules: npm install --save-dev moment-timezone");
   }
-  const problem = "a named time zone will fail the call, because the project lacks their rules: npm install --save-dev moment-timezone";
-  if (isStrict) {
-    throw new Mistake(problem);
-  }
-  console.error(`warning: ${problem}`);
-  return false;
 }
 
 /** The files of the engine for the large globals that a bundle names. */
-async function optionalGlobals(bundled: RawBundle, isStrict: boolean): Promise<string[]> {
+async function optionalGlobals(bundled: RawBundle): Promise<string[]> {
   const globals = /\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code) ? ["url"] : [];
   const code = withoutLibrary(bundled);
   if (/\b(DateTimeFormat|supportedValuesOf)\b|\.toLocale(Date|Time)?String\b/.test(code)) {
-    globals.push("dates", ...(/\btimeZone\b/.test(code) && (await canAddZones(isStrict)) ? ["zones"] : []));
+    globals.push("dates");
+    if (/\btimeZone\b/.test(code)) {
+      await requireZoneData();
+      globals.push("zones");
+    }
   }
   return globals;
 }
 
 /** The bundle, with a map whose files are relative to the module. */
-export async function bundle(main: string, isStrict = false): Promise<Bundle> {
+export async function bundle(main: string): Promise<Bundle> {
   let bundled = await bundleWith(main, ["globals"]);
   const { imports } = bundled;
-  const additions = [...(await optionalGlobals(bundled, isStrict)), ...imports];
+  const additions = [...(await optionalGlobals(bundled)), ...imports];
   if (additions.length > 0) {
     bundled = await bundleWith(main, ["globals", ...additions]);
   }

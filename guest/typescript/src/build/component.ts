@@ -99,9 +99,9 @@ function noteInputs(built: Uint8Array, code: string, places: Places): void {
   writeFileSync(".telegraft/inputs", `${hash(built)} ${hash(JSON.stringify(inputs))}`);
 }
 
-export async function component(main: string, isStrict = false): Promise<Uint8Array> {
+export async function component(main: string): Promise<Uint8Array> {
   checkVersion();
-  const bundled = await bundle(main, isStrict);
+  const bundled = await bundle(main);
   const { code, places } = instrument(bundled.code, bundled.map);
   const contract = readFileSync(join(LIBRARY, "../wit/machine.wit"), "utf8");
   const guess = existsSync(REVERSIBLE);

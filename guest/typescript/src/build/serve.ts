@@ -25,7 +25,6 @@ interface Described extends Description {
   sql: "checked" | "warn";
   program?: string;
   derived?: boolean;
-  isStrict?: boolean;
 }
 
 function writeAll(files: Record<string, string>): void {
@@ -46,7 +45,7 @@ async function derive(described: Described, main: string): Promise<void> {
   const load = lazily(main, true);
   writeAll(draft);
   try {
-    await checkStatements({ main, sql: described.sql, isStrict: described.isStrict, load });
+    await checkStatements({ main, sql: described.sql, load });
     await deriveService({ name: described.name, main, load });
   } catch (error) {
     if (error instanceof NotLoaded) {
@@ -59,9 +58,9 @@ async function derive(described: Described, main: string): Promise<void> {
 }
 
 /** Checks the statements, and then the types while esbuild bundles the sources. Returns the failures of all steps. */
-async function make({ derived = false, isStrict = false, ...described }: Described, language: string, main: string, out: string): Promise<unknown[]> {
+async function make({ derived = false, ...described }: Described, language: string, main: string, out: string): Promise<unknown[]> {
   writeAll(binding(described, derived));
-  const [sql] = await Promise.allSettled([derived || checkStatements({ main, sql: described.sql, isStrict, load: lazily(main, false) })]);
+  const [sql] = await Promise.allSettled([derived || checkStatements({ main, sql: described.sql, load: lazily(main, false) })]);
   if (sql.status === "rejected" && !(sql.reason instanceof NotLoaded)) {
     return [sql.reason];
   }
@@ -74,9 +73,9 @@ async function make({ derived = false, isStrict = false, ...described }: Describ
     if (language === "typescript") {
       checkTypes(project);
     }
-    checkReplies(project, described.service, isStrict);
+    checkReplies(project, described.service);
   };
-  const [built, types] = await Promise.allSettled([component(main, isStrict), checkSources()]);
+  const [built, types] = await Promise.allSettled([component(main), checkSources()]);
   const failures = [built.status === "rejected" ? built : sql, types].flatMap((step) => (step.status === "rejected" ? [step.reason] : []));
   if (built.status === "fulfilled" && failures.length === 0) {
     writeFileSync(out, built.value);

@@ -1,5 +1,4 @@
 // Gives a call in Node.js the globals that it has in the engine: the same refusals, the same dates and time zones, and UTC.
-// Without strict checks, what earlier releases let a call use still works, with a warning.
 
 import process from "node:process";
 
@@ -8,8 +7,7 @@ import type { Locales } from "../engine/intl/options.js";
 import { ZoneDatabase, refuseZones, useZones } from "../engine/intl/zones.js";
 import { INSTEAD, caughtWarning, setRefusals } from "../engine/refusals.js";
 import { isInCall } from "../entry.js";
-import { UsageError, forget, unreported } from "../failure.js";
-import { warnOfDifference } from "./differences.js";
+import { forget, unreported } from "../failure.js";
 import { records } from "./records.js";
 import { hasZoneData, zoneTable } from "./zone-table.js";
 
@@ -59,41 +57,15 @@ function callerOf(callee: () => unknown): string {
   return file;
 }
 
-/** The replacement for a project without strict checks: where a host refuses, Node.js does the work. Locales were always refused. */
-function leniently(replacement: Replacement): Replacement {
-  const { owner, name, value } = replacement;
-  if (value === moduleIntl || owner === moduleIntl || name.startsWith("toLocale")) {
-    return replacement;
-  }
-  const original: unknown = Reflect.get(owner, name);
-  function apply(target: Method, self: unknown, values: unknown[]): unknown {
-    try {
-      return Reflect.apply(value as Method, self, values);
-    } catch (error) {
-      if (!(error instanceof UsageError)) {
-        throw error;
-      }
-      forget(error);
-      warnOfDifference(error.message);
-      return Reflect.apply(target, self, values);
-    }
-  }
-  return { owner, name, value: typeof original === "function" ? new Proxy(original as Method, { apply }) : original };
-}
-
 function describeMissing(name: string): string {
   return `${name} is not available in a module: ${INSTEAD.get(name)}`;
 }
 
 /** Hides a global only from the author's files. The library needs it, and Node.js imports the variants of packages that do. */
-function hide(name: string, isStrict: boolean): Undo {
+function hide(name: string): Undo {
   const value: unknown = Reflect.get(globalThis, name);
   function get(): unknown {
     if (!records.variables.has(callerOf(get))) {
-      return value;
-    }
-    if (!isStrict) {
-      warnOfDifference(describeMissing(name));
       return value;
     }
     missedGlobals.add(name);
@@ -144,13 +116,13 @@ function redirectNodeFormatters(): void {
 redirectNodeFormatters();
 
 /** Runs a call, and prints the warnings that a host would write to its log. */
-export function withModuleGlobals<T>(isStrict: boolean, run: () => T): T {
+export function withModuleGlobals<T>(run: () => T): T {
   const warnings: string[] = [];
   missedGlobals.clear();
   const undoes = [
-    ...(isStrict ? [useUtc()] : []),
-    ...(isStrict ? replacements : replacements.map(leniently)).map(({ owner, name, value }) => override(owner, name, { value, writable: true })),
-    ...[...INSTEAD.keys()].map((name) => hide(name, isStrict)),
+    useUtc(),
+    ...replacements.map(({ owner, name, value }) => override(owner, name, { value, writable: true })),
+    ...[...INSTEAD.keys()].map(hide),
   ];
   try {
     return run();

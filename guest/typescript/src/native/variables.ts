@@ -1,14 +1,12 @@
-// Undoes or reports what a call has written to a module's memory in Node.js. On a host, each call starts from the build's snapshot.
+// Undoes what a call has written to a module's memory in Node.js. On a host, each call starts from the build's snapshot.
 //
 // This covers the variables at the top level of the author's files, and the data that they lead to. JavaScript offers no way to reach
 // closures or private fields. So objects that may have such state stay as they are: a partial reset could break them.
 
-import { Buffer } from "node:buffer";
 import process from "node:process";
 import { types } from "node:util";
 
-import { warnOfDifference } from "./differences.js";
-import { records, type Variable } from "./records.js";
+import { records } from "./records.js";
 
 /** Maximum number of the values that are saved for one variable. Each call saves them, so a large table would make all tests slow. */
 const VALUES_MAX = 10_000;
@@ -23,87 +21,74 @@ function warnOfLargeVariable(name: string): void {
   if (!largeNames.has(name)) {
     largeNames.add(name);
     const size = `more than ${VALUES_MAX.toLocaleString("en-US")} values`;
-    process.stderr.write(`warning: ${name} has ${size}, so tests neither undo nor report changes to them. A host forgets them after each call\n`);
+    process.stderr.write(`warning: ${name} has ${size}, so tests do not undo changes to them. A host forgets them after each call\n`);
   }
 }
 
-/** A part of the memory, as it was before a call. */
-interface Snapshot {
-  hasChanged(): boolean;
-  restore(): void;
-}
+/** Restores a part of the memory to what it was before a call. */
+type Restore = () => void;
 
 function areSame(saved: unknown[], present: unknown[]): boolean {
   return saved.length === present.length && saved.every((item, at) => Object.is(item, present[at]));
 }
 
-/** The snapshot of an object whose whole state `read` lists. Adds these values to `pending`. */
-function snapshotOf(read: () => unknown[], pending: unknown[], restore: () => void): Snapshot {
-  const values = read();
-  values.forEach((value) => pending.push(value));
-  return { hasChanged: () => !areSame(values, read()), restore };
-}
-
-function saveProperties(object: object, pending: unknown[]): Snapshot {
+function saveProperties(object: object, pending: unknown[]): Restore {
   const saved = new Map(Reflect.ownKeys(object).map((key) => [key, Reflect.getOwnPropertyDescriptor(object, key)!]));
-  const read = (): unknown[] => Reflect.ownKeys(object).flatMap((key) => [key, Reflect.getOwnPropertyDescriptor(object, key)!.value]);
-  return snapshotOf(read, pending, () => {
+  saved.forEach((descriptor, key) => pending.push(key, descriptor.value));
+  return () => {
     for (const key of Reflect.ownKeys(object)) {
       if (!saved.has(key)) {
         Reflect.deleteProperty(object, key);
       }
     }
     saved.forEach((descriptor, key) => Reflect.defineProperty(object, key, descriptor));
-  });
+  };
 }
 
-function saveArray(array: unknown[], pending: unknown[]): Snapshot {
+function saveArray(array: unknown[], pending: unknown[]): Restore {
   const saved = Array.from(array);
   saved.forEach((item) => pending.push(item));
-  return {
-    hasChanged: () => !areSame(saved, array),
-    restore() {
-      // Unlike an assignment, these do not throw for a frozen array.
-      Reflect.set(array, "length", saved.length);
-      saved.forEach((item, at) => Object.is(array[at], item) || Reflect.set(array, at, item));
-    },
+  return () => {
+    // Unlike an assignment, these do not throw for a frozen array.
+    Reflect.set(array, "length", saved.length);
+    saved.forEach((item, at) => Object.is(array[at], item) || Reflect.set(array, at, item));
   };
 }
 
 // A test may be iterating over a Map or a Set, and would visit each entry again that is added again.
-function saveMap(map: Map<unknown, unknown>, pending: unknown[]): Snapshot {
+function saveMap(map: Map<unknown, unknown>, pending: unknown[]): Restore {
   const saved = new Map(map);
-  const read = (): unknown[] => [...map.keys(), ...map.values()];
-  return snapshotOf(read, pending, () => {
+  saved.forEach((value, key) => pending.push(key, value));
+  return () => {
     map.forEach((_value, key) => saved.has(key) || map.delete(key));
     if (!areSame([...saved.keys()], [...map.keys()])) {
       map.clear();
     }
     saved.forEach((value, key) => map.set(key, value));
-  });
+  };
 }
 
-function saveSet(set: Set<unknown>, pending: unknown[]): Snapshot {
+function saveSet(set: Set<unknown>, pending: unknown[]): Restore {
   const saved = new Set(set);
-  const read = (): unknown[] => [...set];
-  return snapshotOf(read, pending, () => {
+  saved.forEach((item) => pending.push(item));
+  return () => {
     set.forEach((item) => saved.has(item) || set.delete(item));
     if (!areSame([...saved], [...set])) {
       set.clear();
     }
     saved.forEach((item) => set.add(item));
-  });
+  };
 }
 
-function saveBytes(view: ArrayBufferView): Snapshot {
+function saveBytes(view: ArrayBufferView): Restore {
   const bytes = new Uint8Array(view.buffer, view.byteOffset, view.byteLength);
   const saved = bytes.slice();
-  return { hasChanged: () => Buffer.compare(saved, bytes) !== 0, restore: () => bytes.set(saved) };
+  return () => bytes.set(saved);
 }
 
-function saveDate(date: Date): Snapshot {
+function saveDate(date: Date): Restore {
   const savedMs = date.getTime();
-  return { hasChanged: () => !Object.is(savedMs, date.getTime()), restore: () => date.setTime(savedMs) };
+  return () => date.setTime(savedMs);
 }
 
 /** Whether a value is a class of the author's whose state is all in properties. One that extends a package's class is not. */
@@ -117,7 +102,7 @@ function isOpenClass(value: unknown, declared: Set<unknown>): boolean {
 }
 
 /** Saves one object if that is safe, and adds the values in it to `pending`. */
-function saveObject(object: object, openClasses: Set<unknown>, pending: unknown[]): Snapshot | undefined {
+function saveObject(object: object, openClasses: Set<unknown>, pending: unknown[]): Restore | undefined {
   if (types.isProxy(object) || types.isModuleNamespaceObject(object)) {
     return undefined;
   }
@@ -143,19 +128,14 @@ function saveObject(object: object, openClasses: Set<unknown>, pending: unknown[
   }
 }
 
-function saveGlobalNames(): Snapshot {
+function saveGlobalNames(): Restore {
   const names = new Set(Object.keys(globalThis));
-  const newNames = (): string[] => Object.keys(globalThis).filter((name) => !names.has(name));
-  return { hasChanged: () => newNames().length > 0, restore: () => newNames().forEach((name) => Reflect.deleteProperty(globalThis, name)) };
+  return () => Object.keys(globalThis).forEach((name) => names.has(name) || Reflect.deleteProperty(globalThis, name));
 }
 
-function allVariables(): Variable[] {
-  return [...records.variables.values()].flat();
-}
-
-/** The snapshots of the data that a variable's value leads to, apart from the objects that are `saved` already. Adds its own to these. */
-function saveData(name: string, root: unknown, openClasses: Set<unknown>, saved: Set<unknown>): Snapshot[] {
-  const snapshots: Snapshot[] = [];
+/** Saves the data that a variable's value leads to, apart from the objects that are `saved` already. Adds its own to these. */
+function saveData(name: string, root: unknown, openClasses: Set<unknown>, saved: Set<unknown>): Restore[] {
+  const restores: Restore[] = [];
   const visited = new Set<unknown>();
   // The loop also goes through the values that it adds.
   const values = [root];
@@ -165,52 +145,30 @@ function saveData(name: string, root: unknown, openClasses: Set<unknown>, saved:
       continue;
     }
     visited.add(value);
-    const snapshot = saveObject(value as object, openClasses, values);
+    const restore = saveObject(value as object, openClasses, values);
     if (values.length > VALUES_MAX) {
       largeObjects.add(root as object);
       warnOfLargeVariable(name);
       return [];
     }
-    if (snapshot) {
-      snapshots.push(snapshot);
+    if (restore) {
+      restores.push(restore);
     }
   }
   visited.forEach((object) => saved.add(object));
-  return snapshots;
+  return restores;
 }
 
-/** The snapshots of these variables and their data, each with the name of the first variable that leads to its part. */
-function saveMemory(variables: Variable[]): Map<Snapshot, string> {
-  const snapshots = new Map([[saveGlobalNames(), "globalThis"]]);
-  const declared = new Set(allVariables().map((variable) => variable.get()));
+/** Saves the module's memory. */
+export function saveVariables(): Restore {
+  const variables = [...records.variables.values()].flat();
+  const restores = [saveGlobalNames()];
+  const declared = new Set(variables.map((variable) => variable.get()));
   const openClasses = new Set([...declared].filter((value) => isOpenClass(value, declared)));
   const savedObjects = new Set<unknown>([globalThis]);
   for (const variable of variables) {
     const saved = variable.get();
-    snapshots.set({ hasChanged: () => !Object.is(saved, variable.get()), restore: () => variable.set?.(saved) }, variable.name);
-    saveData(variable.name, saved, openClasses, savedObjects).forEach((snapshot) => snapshots.set(snapshot, variable.name));
+    restores.push(() => variable.set?.(saved), ...saveData(variable.name, saved, openClasses, savedObjects));
   }
-  return snapshots;
-}
-
-/** Saves the module's memory, and returns a function that restores it. */
-export function saveVariables(): () => void {
-  const snapshots = saveMemory(allVariables());
-  return () => snapshots.forEach((_name, snapshot) => snapshot.restore());
-}
-
-/** These are no longer watched, because their data may grow with each call. */
-const changedNames = new Set<string>();
-
-/** Returns a function that warns of the variables that have changed since now. */
-export function watchVariables(): () => void {
-  const snapshots = saveMemory(allVariables().filter(({ name }) => !changedNames.has(name)));
-  return () => {
-    for (const [snapshot, name] of snapshots) {
-      if (snapshot.hasChanged()) {
-        changedNames.add(name);
-        warnOfDifference(`a call has changed ${name}, and a host would forget that after the call`);
-      }
-    }
-  };
+  return () => restores.forEach((restore) => restore());
 }

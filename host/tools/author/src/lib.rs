@@ -44,7 +44,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use checks::Checks;
+pub use checks::refuse_lenient_checks;
 pub use component::{BuiltComponent, check};
 pub use error::BuildError;
 pub use library::{has_copied_library, use_program};

@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Deserializer, de::Error as _};
 use toml::de::DeTable;
 
-use crate::{APPLICATION_KEYS, BuildError, Checks, MANIFEST_FILE, checks::CHECKS_KEY};
+use crate::{APPLICATION_KEYS, BuildError, MANIFEST_FILE, checks::CHECKS_KEY, refuse_lenient_checks};
 
 /// Maximum length of a name, in bytes: the host's own limit for a module's name.
 const NAME_BYTES_MAX: usize = 64;
@@ -190,7 +190,7 @@ impl Manifest {
             return Err(invalid("it describes an application, and no module: name a module's folder, or run `telegraft dev` or `telegraft deploy`".to_owned()));
         }
         if table.get_mut().remove(CHECKS_KEY).is_some() {
-            Checks::of(project)?;
+            refuse_lenient_checks(&file, &text)?;
         }
         let manifest = Self::deserialize(toml::Deserializer::from(table)).map_err(|mut error| {
             error.set_input(Some(&text));

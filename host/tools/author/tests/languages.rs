@@ -66,7 +66,7 @@ const EXTENDED: [(&str, &str); 2] = [
 #[derive(Debug, PartialEq)]
 struct Answer {
     method: String,
-    bytes: Vec<u8>,
+    escaped_reply: String,
     refusal: Option<(Code, String)>,
 }
 
@@ -104,7 +104,11 @@ fn play(module: &[u8]) -> Result<(Vec<Answer>, Vec<String>)> {
                 }
                 let expected = json_to_bytes(output, &filled(expected, &saved))?;
                 ensure!(reply == expected, "{what}: {}", shown(&got)?);
-                Answer { method: call.method.clone(), bytes: reply.to_vec(), refusal: None }
+                Answer {
+                    method: call.method.clone(),
+                    escaped_reply: without_ids(&reply.escape_ascii().to_string(), &saved),
+                    refusal: None,
+                }
             }
             (Err(refusal), None, Some(code)) => {
                 ensure!(refusal.code() == code_of(code)?, "{what}: {refusal:?}");
@@ -115,14 +119,24 @@ fn play(module: &[u8]) -> Result<(Vec<Answer>, Vec<String>)> {
                 } else {
                     String::new()
                 };
-                Answer { method: call.method.clone(), bytes: Vec::new(), refusal: Some((refusal.code(), message)) }
+                Answer {
+                    method: call.method.clone(),
+                    escaped_reply: String::new(),
+                    refusal: Some((refusal.code(), message)),
+                }
             }
             (outcome, _, _) => bail!("{what}: not as expected: {outcome:?}"),
         };
         answers.push(answer);
     }
     ensure!(!cfg!(target_os = "linux") || rig.compiler.restored_bytes() > 0, "the module is not restorable");
-    Ok((answers, rig.rows()?))
+    Ok((answers, rig.rows()?.iter().map(|row| without_ids(row, &saved)).collect()))
+}
+
+/// Replaces the `saved` ids by their names, because each language draws the random part of an id in its own way.
+fn without_ids(text: &str, saved: &BTreeMap<String, String>) -> String {
+    let ids = saved.iter().filter(|(name, _)| !name.ends_with(".us"));
+    ids.fold(text.to_owned(), |text, (name, id)| text.replace(id, name))
 }
 
 fn from_hex(digits: &str) -> Result<Vec<u8>> {
@@ -386,12 +400,18 @@ fn the_same_sources_in_another_folder_have_the_same_inputs_until_they_are_edited
             let folder = fresh.folder.canonicalize()?;
             ensure!(read.contains(&folder.join(main)) && !read.contains(&folder), "{read:?}");
             edit(&fresh, main, wrong, right)?;
+            edit(&used, main, "SELECT closed FROM", "SELECT closed, id AS closed FROM")?;
+            let refusal = chain(&build(&used.folder, &mut |_| {}).err().context("a lost column has passed")?);
+            ensure!(refusal.contains("the sources are refused"), "{refusal}");
 
             ensure!(telegraft_author::update(&fresh.folder, &mut |_| {})?.set_aside.is_empty());
             std::fs::write(fresh.folder.join("earlier.ts"), include_str!("typescript/earlier.ts"))?;
             edit(&fresh, main, "./telegraft/index.js", "./earlier.js")?;
             // That release's poll has no index for its list.
             edit(&fresh, main, "LIMIT 100", "LIMIT 100 /* full scan */")?;
+            // Its stated types claim that these columns are never NULL.
+            edit(&fresh, main, "option INTEGER, PRIMARY", "option INTEGER NOT NULL, PRIMARY")?;
+            edit(&fresh, main, "text TEXT, PRIMARY", "text TEXT NOT NULL, PRIMARY")?;
             let mut said = String::new();
             build(&fresh.folder, &mut |line| said.push_str(line))?;
             ensure!(!said.contains("warning") && !fresh.folder.join("telegraft/build").exists(), "{said}");

@@ -215,7 +215,7 @@ fn npm_installs_despite_a_declared_manager_until_that_has_a_lock_file() -> Resul
 }
 
 #[test]
-fn a_declared_manager_without_any_lock_file_stops_only_a_strict_build() -> Result<()> {
+fn a_declared_manager_without_any_lock_file_stops_the_build() -> Result<()> {
     for declaration in ["yarn@1.22.22", "bun@1.2.0"] {
         let folder = tempfile::tempdir()?;
         let root = folder.path();
@@ -223,13 +223,8 @@ fn a_declared_manager_without_any_lock_file_stops_only_a_strict_build() -> Resul
         fs::write(root.join("package.json"), package.to_string())?;
         fs::create_dir(root.join("rules"))?;
         fs::write(root.join("rules/package.json"), r#"{"name": "rules", "version": "1.0.0"}"#)?;
-        fs::write(root.join("telegraft.toml"), "checks = 'strict'")?;
         let refusal = chain(&prepare(root, &mut |_| {}).err().context("npm has run")?);
         ensure!(refusal.contains("manages these packages"), "{refusal}");
-
-        fs::write(root.join("telegraft.toml"), "")?;
-        prepare(root, &mut |_| {})?;
-        ensure!(root.join("node_modules/rules").exists(), "npm has not run for {declaration}");
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use telegraft_author::{Language, NewProject, new};
 use telegraft_ports::chain;
 
-use crate::rig::{Rig, build, component, edit, project};
+use crate::rig::{Rig, component, edit, project};
 
 const FILES: [(&str, &str); 4] = [
     ("module.ts", include_str!("zones/module.ts")),
@@ -167,24 +167,14 @@ fn check_zones_for_a_package(project: &NewProject) -> Result<()> {
     Ok(())
 }
 
-/// A project of an earlier release lacks the package with the zones, and may use luxon in UTC. Only a strict one must
-/// install the package.
+/// A project of an earlier release lacks the package with the zones.
 fn check_project_without_zones(project: &NewProject) -> Result<()> {
     edit(project, "package.json", r#""moment-timezone": "^0.6.6","#, r#""luxon": "3.7.2", "@types/luxon": "3.7.6","#)?;
     for file in ["conversions.ts", "outcomes.ts"] {
         fs::remove_file(project.folder.join(file))?;
     }
-    let error = chain(&*component(project).err().context("the strict build has succeeded")?);
+    let error = chain(&*component(project).err().context("the build has succeeded")?);
     ensure!(error.contains("npm install --save-dev moment-timezone"), "{error}");
-    edit(project, "telegraft.toml", r#"checks = "strict""#, "")?;
-    let mut said = String::new();
-    let module = fs::read(build(&project.folder, &mut |line| said.push_str(line))?.file)?;
-    ensure!(said.contains("npm install --save-dev moment-timezone"), "{said}");
-    let mut rig = Rig::new(&module)?;
-    for (zone, expected) in [("UTC", "1970-01-01T00:00:00.000Z"), ("Asia/Kolkata", "the package moment-timezone")] {
-        let outcome = outcome_on_host(&mut rig, &json!({ "method": "Try", "request": { "name": zone } }))?;
-        ensure!(outcome.contains(expected), "{zone}: {outcome}");
-    }
     Ok(())
 }
 

@@ -147,8 +147,7 @@ impl Scenario {
         // A violated invariant comes first, because it is often why a later step has failed.
         check_invariants(&self.invariants, cluster, &starts)?;
         checked?;
-        self.warnings.add(self.failure_policy.judge(&cluster.failure_log)?);
-        Ok(())
+        cluster.failure_log.check(&self.expected_failures)
     }
 
     /// Runs all clients of a step's branches until each is done. A task's timers have its index in `tasks` as their

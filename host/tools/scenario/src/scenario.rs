@@ -16,7 +16,6 @@ use crate::{
     outgoing::Environment,
     servers::Filter,
     service::{Method, Module},
-    unnoticed::{Checks, FailurePolicy, Warnings},
 };
 
 /// A test of a module. The crate documentation describes the file format.
@@ -34,9 +33,8 @@ pub struct Scenario {
     pub(crate) modules: BTreeMap<String, Module>,
     pub(crate) steps: Vec<Step>,
     pub(crate) invariants: Vec<Invariant>,
-    pub(crate) failure_policy: FailurePolicy,
-    /// These are not in the results of a run, because a further public field would break tests that list all fields.
-    pub(crate) warnings: Warnings,
+    /// A failure that no step sees is expected if its description contains one of these texts.
+    pub(crate) expected_failures: Vec<String>,
 }
 
 /// One step: its branches run concurrently. The next step begins when all of them have ended.
@@ -290,16 +288,5 @@ impl Scenario {
     /// The name of the scenario's file.
     pub fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Up to ten failures of the modules that no step has expected, in the seeds that were played so far. With
-    /// `checks = "strict"`, they fail their seeds instead.
-    pub fn warnings(&self) -> Vec<String> {
-        self.warnings.texts()
-    }
-
-    /// Gives the scenario the strict checks of its project, unless its file has the key `checks` itself.
-    pub fn inherit_strict_checks(&mut self) {
-        self.failure_policy.checks.get_or_insert(Checks::Strict);
     }
 }

@@ -1,11 +1,7 @@
 //! Failures that no step of a scenario sees: those of alarms and of handlers, and crashes that look like refusals.
-//! Owns the decision whether such a failure is expected, a warning or an error.
+//! Owns the decision whether such a failure is expected.
 
-use std::collections::BTreeSet;
-
-use parking_lot::Mutex;
 use prost::Message as _;
-use serde::Deserialize;
 use telegraft_machine::{AlarmKey, MachineReader};
 use telegraft_ports::{Cause, MachineFault, Rejection};
 use telegraft_proto::internal::{Command, command::Body};
@@ -15,16 +11,6 @@ use crate::step_failure::StepFailure;
 
 /// Maximum number of alarms among which the failed one is sought.
 const ALARMS_SEARCHED_MAX: usize = 1_000;
-
-/// What an unnoticed failure means for a scenario: its key `checks`.
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Checks {
-    /// It is a warning.
-    Warn,
-    /// It fails the seed.
-    Strict,
-}
 
 /// A failure of the module's code.
 #[derive(Clone, Debug)]
@@ -90,67 +76,23 @@ pub(crate) struct FailureLog {
     pub expected_rejections: Vec<Rejection>,
 }
 
-/// Maximum number of warnings that are kept. Their texts may contain ids that differ with each seed.
-const WARNINGS_MAX: usize = 10;
-
-/// The warnings of all seeds that a scenario has played.
-#[derive(Debug, Default)]
-pub(crate) struct Warnings(Mutex<BTreeSet<String>>);
-
-impl Warnings {
-    /// Keeps the first ones in alphabetical order, so that the result does not depend on which seed ends first.
-    pub(crate) fn add(&self, new_warnings: BTreeSet<String>) {
-        let mut warnings = self.0.lock();
-        warnings.extend(new_warnings);
-        while warnings.len() > WARNINGS_MAX {
-            warnings.pop_last();
-        }
-    }
-
-    pub(crate) fn texts(&self) -> Vec<String> {
-        self.0.lock().iter().cloned().collect()
-    }
-}
-
-impl Clone for Warnings {
-    fn clone(&self) -> Self {
-        Self(Mutex::new(self.0.lock().clone()))
-    }
-}
-
-/// How a scenario treats failures that no step expects.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct FailurePolicy {
-    /// `None` means warnings, because scenarios of earlier releases pass with such failures.
-    pub checks: Option<Checks>,
-    /// A failure is expected if its description contains one of these texts.
-    pub expected_texts: Vec<String>,
-}
-
-impl FailurePolicy {
-    /// Returns the warnings about a seed's failures.
-    ///
-    /// # Errors
-    /// With strict checks, the first failure that is not expected.
-    pub(crate) fn judge(&self, log: &FailureLog) -> Result<BTreeSet<String>, StepFailure> {
-        let mut warnings = BTreeSet::new();
-        for ModuleFailure { subject, rejection } in &log.failures {
+impl FailureLog {
+    /// Fails at the first failure that no step has asked for, and whose description has none of the `expected_texts`.
+    pub(crate) fn check(&self, expected_texts: &[String]) -> Result<(), StepFailure> {
+        for ModuleFailure { subject, rejection } in &self.failures {
             let description = format!("{subject} has failed: {}", rejection.message());
-            if log.expected_rejections.contains(rejection)
-                || self.expected_texts.iter().any(|text| description.contains(text))
+            if self.expected_rejections.contains(rejection)
+                || expected_texts.iter().any(|text| description.contains(text))
             {
                 continue;
             }
-            if self.checks == Some(Checks::Strict) {
-                let what = format!(
-                    "{description}\n  what to do: correct the module. If this failure is intended, add a part of its \
-                     text to expected_failures at the top of the scenario"
-                );
-                let step = "a failure that no step expects".to_owned();
-                return Err(StepFailure { line: None, step, what, expected: None, actual: None, mistake: false });
-            }
-            warnings.insert(description);
+            let what = format!(
+                "{description}\n  what to do: correct the module. If this failure is intended, add a part of its text \
+                 to expected_failures at the top of the scenario"
+            );
+            let step = "a failure that no step expects".to_owned();
+            return Err(StepFailure { line: None, step, what, expected: None, actual: None, mistake: false });
         }
-        Ok(warnings)
+        Ok(())
     }
 }

@@ -117,12 +117,12 @@ function replyLosses(service: Uint8Array, functions: Functions, checker: Checker
   });
 }
 
-/** Prints the losses of the module's replies. Throws `Mistake` for them if `isStrict`. */
-export function checkReplies(project: Project, service: Uint8Array, isStrict: boolean): void {
+/** Prints the losses of the module's replies, and throws `Mistake` if there is one. */
+export function checkReplies(project: Project, service: Uint8Array): void {
   const functions = new Functions(project, noteRead([...project.program.getSourceFileNames()]));
   const losses = replyLosses(service, functions, project.checker);
-  losses.forEach((loss) => console.error(`${isStrict ? "error" : "warning"}: ${loss}`));
-  if (isStrict && losses.length > 0) {
+  losses.forEach((loss) => console.error(`error: ${loss}`));
+  if (losses.length > 0) {
     throw new Mistake("replies would lose or invent values");
   }
 }

@@ -1,4 +1,4 @@
-// Warns of wrong SQL in a project with a copied library, while the copy builds it. It runs on that project's packages, and stays
+// Checks the SQL of a project with a copied library, while the copy builds it. It runs on that project's packages, and stays
 // running like `serve.ts`. A line of its input is JSON: the main file, the program, and the time limit in milliseconds.
 
 import { existsSync, readFileSync, realpathSync } from "node:fs";
@@ -12,7 +12,7 @@ import { registryOf } from "../../descriptors.js";
 import { useProgram } from "../../native/process.js";
 import type { Description } from "../../types.js";
 import { declarations } from "../declarations.js";
-import { loadNatively } from "../native.js";
+import { loadNatively, type Loaded } from "../native.js";
 import { LIBRARY } from "../sources.js";
 import { checkStatements } from "./index.js";
 
@@ -62,9 +62,14 @@ for await (const line of createInterface(process.stdin)) {
   const [main, program, limitMs] = JSON.parse(line) as [string, string, number];
   watchdog.postMessage(limitMs, []);
   useProgram(program);
-  await checkStatements({ main, sql: "warn", load: () => loadNatively(main, false, [insteadOfCopy, ownMessages]) });
+  const load = (): Promise<Loaded> => loadNatively(main, false, [insteadOfCopy, ownMessages]);
+  try {
+    await checkStatements({ main, sql: "warn", hasCopiedLibrary: true, load });
+    console.error("\x01succeeded");
+  } catch (error) {
+    console.error(`error: ${(error as Error).message}\n\x01failed`);
+  }
   watchdog.postMessage(0, []);
-  console.error("\x01succeeded");
 }
 
 process.exit();

@@ -25,8 +25,8 @@ const SHOWN_MAX = 120;
 interface CheckRequest {
   main: string;
   sql: "checked" | "warn";
-  /** Whether a lost value is an error. */
-  isStrict?: boolean;
+  /** A project with a copied library may lack the compiler of TypeScript. */
+  hasCopiedLibrary?: boolean;
   load: () => Promise<Loaded>;
 }
 
@@ -122,7 +122,7 @@ function hasStatedType(program: Program, site: Site): boolean {
 
 /** Prints all findings. Returns the number of errors about lost values. */
 async function checkAll(request: CheckRequest): Promise<number> {
-  const { main, sql, isStrict, load } = request;
+  const { main, hasCopiedLibrary, load } = request;
   const program = await readProgram(main).catch(async (error: unknown) => {
     // Loading fails too, with the better explanation.
     await load();
@@ -132,16 +132,14 @@ async function checkAll(request: CheckRequest): Promise<number> {
   const checked = await checkAndReport(program, sites, request);
   const losses = lostColumns(sites.all, checked.signatures);
   const typedSites = sites.all.filter((site) => hasStatedType(program, site));
-  // A project with a copied library may lack the compiler, and has neither of these settings.
-  if (typedSites.length > 0 && (sql === "checked" || isStrict)) {
+  if (typedSites.length > 0 && !hasCopiedLibrary) {
     const { wrongStatedTypes } = await import("./stated.js");
     losses.push(...wrongStatedTypes(program, typedSites, checked.signatures));
   }
-  const findings = [...losses.map((loss) => ({ ...loss, isWarning: !isStrict })), ...scanWarnings(sites, checked)];
-  return report(findings, program, main, []);
+  return report([...losses, ...scanWarnings(sites, checked)], program, main, []);
 }
 
-/** Prints all findings. Throws `Mistake` for wrong SQL if that is "checked", and for lost values if `isStrict`. */
+/** Prints all findings. Throws `Mistake` for lost values, and for wrong SQL if that is "checked". */
 export async function checkStatements(request: CheckRequest): Promise<void> {
   const isChecked = request.sql === "checked";
   if (!isChecked || !existsSync(`.telegraft/${FILE}`)) {

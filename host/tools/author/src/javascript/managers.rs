@@ -7,10 +7,7 @@ use std::{
 
 use serde_json::Value;
 
-use crate::{
-    BuildError, Checks,
-    files::{canonical_ancestors, read_text_or_empty},
-};
+use crate::files::{canonical_ancestors, read_text_or_empty};
 
 /// The lock files of all package managers.
 pub(crate) const LOCK_FILES: [&str; 6] =
@@ -45,17 +42,6 @@ impl PackageManager {
         }
         // The outermost workspace comes first, because a member may have kept the lock file of its template.
         owners.iter().rev().find_map(|owner| Self::by_files_in(owner)).unwrap_or(Self::Npm)
-    }
-
-    /// The manager that must install the packages in `folder`. Earlier releases ignored a declared manager. So without
-    /// strict checks, it counts only once it has a lock file to protect.
-    pub(super) fn installer_of(folder: &Path) -> Result<Self, BuildError> {
-        let manager = Self::of(folder);
-        let has_lock_file = package_and_workspaces(folder).iter().any(|owner| manager.has_lock_file_in(owner));
-        if has_lock_file || Checks::of(folder)? == Checks::Strict {
-            return Ok(manager);
-        }
-        Ok(if is_in_pnpm_workspace(folder) { Self::Pnpm } else { Self::Npm })
     }
 
     /// The manager that a folder's `package.json` names.

@@ -20,8 +20,8 @@ use self::{
     process::{BuildProcess, SERVE},
 };
 use crate::{
-    BuildError, Checks, MANIFEST_FILE, Manifest, Sql, files, generated::GeneratedFolder, has_copied_library, library,
-    service, tool,
+    BuildError, MANIFEST_FILE, Manifest, Sql, files, generated::GeneratedFolder, has_copied_library, library, service,
+    tool,
 };
 
 /// The build of the library of release 9eb2c300, which runs once.
@@ -64,8 +64,7 @@ pub(crate) fn build(
     // A project with a copied library always has its own packages. Others may share those of a folder above.
     let root = if has_copy { None } else { packages::package_root(project) };
     let installation = prepare(root.as_deref().unwrap_or(project), say)?;
-    let checks = Checks::of(project)?;
-    generated.write("description.js", &description_source(manifest, checks, has_copy, &service, &imported))?;
+    generated.write("description.js", &description_source(manifest, has_copy, &service, &imported))?;
 
     let Some(out) = out else {
         let arguments = serde_json::json!([manifest.language.as_str(), main.to_string_lossy(), ""]);
@@ -76,11 +75,11 @@ pub(crate) fn build(
         return build_component(project, manifest, &out, running, &installation, say);
     }
     let build = || build_component(project, manifest, &out, running, &installation, say);
-    let warnings = fallback_checker::check_during(project, &main, checker, &installation, build)?;
-    for line in &warnings {
+    let report = fallback_checker::check_during(project, &main, checker, &installation, build)?;
+    for line in &report.lines {
         say(line);
     }
-    Ok(())
+    report.verdict
 }
 
 /// Runs the build of the project's library, once its packages and its description are there.
@@ -120,13 +119,7 @@ pub(crate) fn main_source(project: &Path, manifest: &Manifest) -> Result<PathBuf
 }
 
 /// Generates the source file with the module's name, version and service, and the writes of imported services.
-fn description_source(
-    manifest: &Manifest,
-    checks: Checks,
-    has_copy: bool,
-    service: &[u8],
-    imported: &[[String; 3]],
-) -> String {
+fn description_source(manifest: &Manifest, has_copy: bool, service: &[u8], imported: &[[String; 3]]) -> String {
     let name = manifest.name.as_str();
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     let sql = if manifest.sql == Sql::Checked { "checked" } else { "warn" };
@@ -136,11 +129,7 @@ fn description_source(
         String::new()
     } else {
         let derived = service::is_derived(manifest);
-        let is_strict = checks == Checks::Strict;
-        format!(
-            "export const sql = \"{sql}\";\nexport const program = {program};\nexport const derived = {derived};\n\
-             export const isStrict = {is_strict};\n"
-        )
+        format!("export const sql = \"{sql}\";\nexport const program = {program};\nexport const derived = {derived};\n")
     };
     // A JSON text is a JavaScript expression.
     let name = serde_json::Value::from(name);

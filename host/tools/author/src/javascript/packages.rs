@@ -129,7 +129,7 @@ pub fn prepare(root: &Path, say: &mut dyn FnMut(&str)) -> Result<String, BuildEr
         return Ok(before);
     }
     require_node()?;
-    let manager = PackageManager::installer_of(root)?;
+    let manager = PackageManager::of(root);
     if let Some(advice) = manager.install_advice() {
         require_installed(root, &parsed, manager, advice)?;
         return generated.record_inputs("node", &[&before]).map(|()| before);
@@ -240,7 +240,7 @@ pub(crate) fn add_library(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(
 
 /// Brings the lock file up to date, or tells the author to do that if it belongs to another manager than npm or pnpm.
 fn update_lock_file(project: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
-    let manager = PackageManager::installer_of(project)?;
+    let manager = PackageManager::of(project);
     if let Some(advice) = manager.install_advice() {
         say(&format!("{} manages these packages: {advice}", manager.name()));
         return Ok(());

@@ -56,7 +56,7 @@ pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)
     let bytes = fs::read(&core).map_err(BuildError::at(&core))?;
     let sources = own_sources::read(&project, &core.with_extension("d"));
     unavailable::warn(&sources, say);
-    statics::check(&project, &sources, say)?;
+    statics::check(&sources, say)?;
     let finished = finish::finish(&bytes).map_err(|why| BuildError::component(&core, why))?;
     fs::write(out, component::encode(&finished, &core)?).map_err(BuildError::at(out))
 }

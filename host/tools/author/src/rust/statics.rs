@@ -4,10 +4,8 @@
 //! tests, and Rust has no way to give a static its first value again. So a module that relies on a static would pass its
 //! tests and lose the value on a host.
 
-use std::path::Path;
-
 use super::own_sources::{SourceFile, item_length, module_tokens};
-use crate::{BuildError, Checks};
+use crate::BuildError;
 
 /// The comment on the line above a static, with which the author accepts that it does not last.
 const ACCEPTANCE: &str = "// lasts for one call";
@@ -20,15 +18,13 @@ const MUTABLE_TYPES: [&str; 7] = ["Mutex", "RwLock", "Cell", "RefCell", "UnsafeC
 ///
 /// # Errors
 ///
-/// Fails if there is one, and the project's checks are strict.
-pub(super) fn check(project: &Path, files: &[SourceFile], say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
-    let is_strict = Checks::of(project)? == Checks::Strict;
-    let level = if is_strict { "error" } else { "warning" };
+/// Fails if there is one.
+pub(super) fn check(files: &[SourceFile], say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     let mut findings = Vec::new();
     for file in files {
         for (line, name) in mutable_statics(&file.text) {
             findings.push(format!(
-                "{level}: the static `{name}` ({}:{line}) keeps its value between the calls of a native test, but a host \
+                "error: the static `{name}` ({}:{line}) keeps its value between the calls of a native test, but a host \
                  resets it after each call: keep the value in a table, or write `{ACCEPTANCE}` on the line above",
                 file.path.display()
             ));
@@ -37,7 +33,7 @@ pub(super) fn check(project: &Path, files: &[SourceFile], say: &mut dyn FnMut(&s
     for finding in &findings {
         say(finding);
     }
-    if is_strict && !findings.is_empty() {
+    if !findings.is_empty() {
         let status = "the sources are refused".to_owned();
         return Err(BuildError::ToolFailed { tool: "the build".to_owned(), status, output: findings.join("\n") });
     }
@@ -73,10 +69,7 @@ fn has_mutable_type(tokens: &[&str]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
-
     use super::*;
-    use crate::MANIFEST_FILE;
 
     #[test]
     fn only_statics_of_the_module_that_can_change_are_found() {
@@ -96,15 +89,10 @@ mod tests {
     }
 
     #[test]
-    fn a_mutable_static_stops_only_a_strict_build() {
-        for (checks, level) in [("warn", "warning"), ("strict", "error")] {
-            let project = tempfile::tempdir().unwrap();
-            fs::write(project.path().join(MANIFEST_FILE), format!("checks = '{checks}'")).unwrap();
-            let files = [SourceFile { path: "src/lib.rs".into(), text: "static mut TOTAL: u64 = 0;".to_owned() }];
-            let mut said = String::new();
-            let outcome = check(project.path(), &files, &mut |line| said.push_str(line));
-            assert!(said.starts_with(&format!("{level}: the static `TOTAL` (src/lib.rs:1)")), "{said}");
-            assert_eq!(outcome.is_err(), checks == "strict");
-        }
+    fn a_mutable_static_stops_the_build() {
+        let files = [SourceFile { path: "src/lib.rs".into(), text: "static mut TOTAL: u64 = 0;".to_owned() }];
+        let mut said = String::new();
+        check(&files, &mut |line| said.push_str(line)).unwrap_err();
+        assert!(said.starts_with("error: the static `TOTAL` (src/lib.rs:1)"), "{said}");
     }
 }

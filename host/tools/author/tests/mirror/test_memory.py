@@ -15,10 +15,8 @@ from telegraft import Module
 from telegraft.testing import Machine
 
 
-def call(run: Callable[[], object], *, is_strict: bool = True) -> None:
-    module = Module([lambda _store: run()])
-    module.is_strict = is_strict
-    Machine(module)
+def call(run: Callable[[], object]) -> None:
+    Machine(Module([lambda _store: run()]))
 
 
 class Memory(unittest.TestCase):
@@ -48,15 +46,7 @@ class Memory(unittest.TestCase):
         call(lambda: (source.ranks.update(a=5), source.roles.rotate()))
         self.assertEqual((source.ranks, list(source.roles)), ({"a": 1, "b": 2}, ["a", "b"]))
 
-    def test_without_strict_checks_a_call_keeps_its_memory_and_each_variable_has_one_warning(self) -> None:
-        helper = self.imported("helpers.py", "lines = []\nunused = {}")
-        with contextlib.redirect_stderr(io.StringIO()) as printed:
-            for line in "ab":
-                call(functools.partial(helper.lines.append, line), is_strict=False)
-        self.assertEqual(helper.lines, ["a", "b"])
-        self.assertRegex(printed.getvalue(), r"\Awarning: a call has changed \w+\.lines, .*\n\Z")
-
-    def test_the_files_of_tests_keep_their_memory_also_with_strict_checks(self) -> None:
+    def test_the_files_of_tests_keep_their_memory(self) -> None:
         for path in "test_a.py", "a_test.py", "tests.py", "test/helpers.py", "tests/helpers.py", "latest.py":
             source = self.imported(path, "lines = []")
             call(functools.partial(source.lines.append, "a"))

@@ -35,7 +35,6 @@ use crate::{
     service::Module,
     template::{is_name, variables_in},
     time::ADVANCE_MAX,
-    unnoticed::{FailurePolicy, Warnings},
 };
 
 /// Maximum number of a branch's clients, and of repetitions by each client.
@@ -180,7 +179,7 @@ fn read(
     }
     let steps = raw.step.iter().map(|step| reader.step(step)).collect::<Result<_, _>>()?;
     let invariants = raw.invariant.iter().map(|invariant| reader.invariant(invariant)).collect::<Result<_, _>>()?;
-    let failure_policy = reader.failure_policy(&raw)?;
+    let expected_failures = reader.expected_failures(&raw)?;
     let ScenarioReader { hosts, modules, machines, outside, .. } = reader;
     Ok(Scenario {
         name: name.to_owned(),
@@ -192,8 +191,7 @@ fn read(
         modules,
         steps,
         invariants,
-        failure_policy,
-        warnings: Warnings::default(),
+        expected_failures,
     })
 }
 
@@ -248,13 +246,17 @@ impl ScenarioReader<'_> {
         Ok(Invariant { line: line_of(self.text, &raw.span()), machine, sql: sql.clone() })
     }
 
-    /// Reads the keys `checks` and `expected_failures`.
-    fn failure_policy(&self, raw: &RawFile) -> Result<FailurePolicy, Mistake> {
+    /// Reads the key `expected_failures`. Files of 0.6.0 may also have `checks = "strict"`, which is always so.
+    fn expected_failures(&self, raw: &RawFile) -> Result<Vec<String>, Mistake> {
+        if let Some(checks) = raw.checks.as_ref().filter(|checks| checks.get_ref() != "strict") {
+            let why =
+                "checks are always strict: delete the key checks, and list intended failures in expected_failures";
+            return self.mistake_at(&checks.span(), why);
+        }
         if let Some(blank) = raw.expected_failures.iter().find(|text| text.get_ref().trim().is_empty()) {
             return self.mistake_at(&blank.span(), "an empty text would expect every failure: write a part of one");
         }
-        let expected_texts = raw.expected_failures.iter().map(|text| text.get_ref().clone()).collect();
-        Ok(FailurePolicy { checks: raw.checks, expected_texts })
+        Ok(raw.expected_failures.iter().map(|text| text.get_ref().clone()).collect())
     }
 
     /// Reads one step: a single action, or the branches of `parallel`. Afterward, later steps can use the variables

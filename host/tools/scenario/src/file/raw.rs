@@ -7,8 +7,6 @@ use serde::Deserialize;
 use serde_json::Value;
 use toml::Spanned;
 
-use crate::unnoticed::Checks;
-
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawFile {
@@ -34,7 +32,7 @@ pub(super) struct RawFile {
     pub step: Vec<Spanned<RawStep>>,
     #[serde(default)]
     pub invariant: Vec<Spanned<RawInvariant>>,
-    pub checks: Option<Checks>,
+    pub checks: Option<Spanned<String>>,
     #[serde(default)]
     pub expected_failures: Vec<Spanned<String>>,
 }

@@ -19,25 +19,18 @@ by = "5s"
 "#;
 
 #[test]
-fn a_failing_alarm_is_a_warning_and_with_strict_checks_an_error() {
-    let scenario = beacon(FAILING_ALARM);
-    passes(&scenario, 2);
-    let warnings = scenario.warnings();
-    assert!(warnings.len() == 1 && warnings[0].starts_with("the alarm \"lease\" has failed: "), "{warnings:?}");
-
-    let failed = fails(&beacon(&format!("checks = \"strict\"\n{FAILING_ALARM}")), 1);
-    assert!(failed.wrong.what.starts_with(&warnings[0]) && warnings[0].contains("no row"), "{failed}");
+fn a_failing_alarm_fails_the_seed() {
+    for key in ["", "checks = \"strict\""] {
+        let failed = fails(&beacon(&format!("{key}{FAILING_ALARM}")), 1);
+        let what = &failed.wrong.what;
+        assert!(what.starts_with("the alarm \"lease\" has failed: ") && what.contains("no row"), "{failed}");
+    }
 }
 
 #[test]
-fn a_listed_failure_is_neither_a_warning_nor_an_error() {
-    for checks in ["warn", "strict"] {
-        let text = format!("checks = \"{checks}\"\nexpected_failures = [\"no row\"]\n{FAILING_ALARM}");
-        let scenario = beacon(&text);
-        passes(&scenario, 1);
-        assert!(scenario.warnings().is_empty());
-    }
-    fails(&beacon(&format!("checks = \"strict\"\nexpected_failures = [\"another\"]\n{FAILING_ALARM}")), 1);
+fn a_listed_failure_passes() {
+    passes(&beacon(&format!("expected_failures = [\"no row\"]\n{FAILING_ALARM}")), 1);
+    fails(&beacon(&format!("expected_failures = [\"another\"]\n{FAILING_ALARM}")), 1);
 }
 
 #[test]
@@ -45,7 +38,7 @@ fn may_fail_hides_no_crash_but_expect_error_can_ask_for_one() {
     for method in ["Run", "Try"] {
         let step = |action: &str, expectation: &str| {
             let call = format!("call = \"{method}\"\nrequest = {{ steps = [{{ {action} }}] }}");
-            beacon(&format!("checks = \"strict\"\n[[step]]\n{call}\n{expectation}"))
+            beacon(&format!("[[step]]\n{call}\n{expectation}"))
         };
         let tolerant = r#"may_fail = ["ABORTED", "FAILED_PRECONDITION"]"#;
         let failed = fails(&step("trap = true", tolerant), 1);
@@ -112,7 +105,6 @@ fn a_variable_in_an_invariant_is_a_mistake() {
 }
 
 const LATE_ALARM: &str = r#"
-checks = "strict"
 [chaos]
 
 [[step]]
@@ -154,7 +146,7 @@ fn a_held_alarm_fires_after_the_calls_that_have_come_since_its_time() {
 #[test]
 fn mistakes_in_the_checks_are_found_before_a_run() {
     for (keys, part) in [
-        ("checks = \"hard\"", "expected `warn` or `strict`"),
+        ("checks = \"warn\"", "delete the key checks"),
         ("expected_failures = [\" \"]", "would expect every failure"),
         ("[[invariant]]\nsql = \"SELECT 1\"\nmachine = \"other\"", "there is no machine \"other\""),
         ("[[step]]\nevent = \"hold-alarms\"\nlasting = \"1s\"", "lasting has no meaning for hold-alarms"),

@@ -32,15 +32,12 @@ use super::{
     vite::Vite,
     watch::{prune, take_snapshots, wait_until_active},
 };
-use crate::cli::{
-    module::author::has_strict_checks,
-    project::{
-        advice::ClusterFlags,
-        build::Builder,
-        display,
-        file::{file_error_failure, load},
-        submit::{SubmittedDeployment, submit},
-    },
+use crate::cli::project::{
+    advice::ClusterFlags,
+    build::Builder,
+    display,
+    file::{file_error_failure, load},
+    submit::{SubmittedDeployment, submit},
 };
 
 /// Writes the grants of the test users, which the hosts read again when they change.
@@ -179,7 +176,6 @@ impl Application {
         }
         self.left_out = wanted.left_out;
         let entries = wanted.manifest.machines.clone();
-        let strict_checks = has_strict_checks(&file.folder)?;
         let request = DeployProject {
             project: name.clone(),
             manifest: Some(wanted.manifest),
@@ -188,14 +184,14 @@ impl Application {
             // The cluster is this command's own, whatever was deployed to it meanwhile.
             changes_environment: true,
             for_dev: true,
-            strict_checks,
+            strict_checks: true,
             ..DeployProject::default()
         };
         let mut submitted = match submit(&self.target, request, files, output).await {
             Ok(submitted) => submitted,
             Err(mut failure) => {
                 if let Some(edited) = failure.details.edited.as_mut().filter(|edited| !edited.is_empty()) {
-                    *edited = start_over::with_linked_machines(&self.target, &entries, edited, strict_checks).await?;
+                    *edited = start_over::with_linked_machines(&self.target, &entries, edited).await?;
                 }
                 return Err(failure);
             }

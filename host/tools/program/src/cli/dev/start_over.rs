@@ -47,13 +47,10 @@ pub fn edited_machines(failure: &Failure) -> Vec<String> {
 
 /// Adds the machines that call those `names`, or are called by them, directly or through others. One that kept its data
 /// would refer to data that is gone. `entries` are those of the project's file.
-///
-/// Without strict checks, it only names these machines in a note, because earlier releases kept their data.
 pub async fn with_linked_machines(
     target: &Target,
     entries: &[WantedMachines],
     names: &[String],
-    is_strict: bool,
 ) -> Result<Vec<String>, Failure> {
     let calls = |from: &WantedMachines, to: &WantedMachines| {
         from.grants.iter().any(|grant| Selector(Grant::split(grant).machines.unwrap_or("*")).overlaps(&to.machines))
@@ -71,16 +68,7 @@ pub async fn with_linked_machines(
     }
     let all = machines::confirmed_list(&target.connect().await?).await?.into_iter().map(|machine| machine.name);
     let is_linked = |name: &String| !names.contains(name) && linked.iter().any(|entry| Selector(entry).covers(name));
-    let others: Vec<String> = all.filter(is_linked).collect();
-    if is_strict || others.is_empty() {
-        return Ok([names, &others[..]].concat());
-    }
-    stderr_line(format_args!(
-        "note: starting over keeps the data of {}, which may then refer to data that is gone. With \
-         `checks = \"strict\"` in telegraft.toml, machines that call each other start over together",
-        abbreviate_names(others.iter().map(String::as_str))
-    ));
-    Ok(names.to_vec())
+    Ok(names.iter().cloned().chain(all.filter(is_linked)).collect())
 }
 
 /// If a failure is about an edited migration, says that `--start-over` is about to delete data. Returns whether it has

@@ -35,8 +35,8 @@ use telegraft_proto::v1::{
 use super::{build_inputs::BuildInputs, changes::ChangeWatcher, start_over};
 use crate::cli::{
     many::abbreviate_names,
+    module::pending_work,
     module::{author::build_with_progress, dry_runs, remove::prune_modules},
-    module::{author::has_strict_checks, pending_work},
 };
 
 /// Time limit for the followers to switch to the module. Each of them compiles it, which takes a while for a large one.
@@ -311,7 +311,7 @@ impl Watcher {
         if let Some(running) = active_module(connection).await?.filter(|running| running.digest != digest_of(bytes)) {
             // A failed dry run is ignored: if the module is refused, its activation says why.
             let tried = dry_runs::CandidateModule::new(bytes.clone(), self.reuse).try_on(connection).await;
-            if let Some(edited) = self.judge_migrations(&tried.unwrap_or_default())? {
+            if let Some(edited) = Self::judge_migrations(&tried.unwrap_or_default()) {
                 for machine in machines::local_list(connection, "").await? {
                     let has_it = active_module(&connection.to_machine(&machine.name))
                         .await?
@@ -327,17 +327,14 @@ impl Watcher {
     }
 
     /// Says why the machine of a dry run cannot keep its data, if so. Otherwise prints the dry run's warnings.
-    fn judge_migrations(&self, report: &DryRunReport) -> Result<Option<String>, Failure> {
+    fn judge_migrations(report: &DryRunReport) -> Option<String> {
         let divergence = describe_newer_data(report).or_else(|| describe_edited_migration(report));
-        let only_parameters = report.edited_parameters.is_some();
-        if divergence.is_some() && (!only_parameters || has_strict_checks(self.source.path())?) {
-            return Ok(divergence);
+        if divergence.is_none() {
+            for loss in &report.data_losses {
+                stderr_line(format_args!("warning: the migrations lose {}", describe_loss(loss)));
+            }
         }
-        let losses = report.data_losses.iter().map(|loss| format!("the migrations lose {}", describe_loss(loss)));
-        for warning in divergence.into_iter().chain(losses) {
-            stderr_line(format_args!("warning: {warning}"));
-        }
-        Ok(None)
+        divergence
     }
 
     /// Builds the module, and activates it in `main`.

@@ -11,7 +11,7 @@ use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use telegraft_author::{
-    BuildError, BuiltComponent, Checks, Language, MANIFEST_FILE, Manifest, NewProject, Tools, UpdateReport,
+    BuildError, BuiltComponent, Language, MANIFEST_FILE, Manifest, NewProject, Tools, UpdateReport,
 };
 use telegraft_cli_base::{
     failure::{Failure, FailureKind},
@@ -271,11 +271,6 @@ fn language_name(language: Language) -> &'static str {
 
 fn absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
-}
-
-/// Whether the project or the module in a folder has `checks = "strict"`.
-pub fn has_strict_checks(folder: &Path) -> Result<bool, Failure> {
-    Ok(Checks::of(folder).map_err(|error| build_failure(error, false))? == Checks::Strict)
 }
 
 /// Converts a build error to a failure. Includes the tool's output unless it was `shown` already.

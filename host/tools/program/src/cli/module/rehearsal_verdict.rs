@@ -44,8 +44,6 @@ fn effect_differences(report: &RehearsalReport) -> &[EffectDifference] {
 /// What a rehearsal must show.
 #[derive(Default)]
 pub struct Expectations {
-    /// Whether other effects than replies must be equal too. Earlier releases compared only replies.
-    pub is_strict: bool,
     /// The values of `--accept`.
     pub accepted: Vec<String>,
 }
@@ -62,8 +60,7 @@ impl Expectations {
     /// What was not compared although it should have been, with the way out.
     fn describe_gap(&self, report: &RehearsalReport) -> Option<String> {
         if report.effects.is_none() {
-            let gap = "this host compares only replies: upgrade it to compare rows and other effects";
-            return self.is_strict.then(|| gap.to_owned());
+            return Some("this host compares only replies: upgrade it to compare rows and other effects".to_owned());
         }
         let count = uncompared_writes(report);
         (count > 0 && !self.accepts(LARGE_WRITES)).then(|| {
@@ -73,12 +70,11 @@ impl Expectations {
     }
 
     /// Whether the module is safe to activate: the activation would succeed, at least one write was replayed, and each
-    /// difference or gap that counts is accepted.
+    /// difference or gap is accepted.
     pub fn are_met(&self, report: &RehearsalReport) -> bool {
         let would_activate = report.activation.as_ref().is_some_and(|activation| activation.refused.is_empty());
         let replies_pass = report.differing == 0 || self.accepts(REPLIES);
-        let effects_pass =
-            !self.is_strict || (self.unaccepted_effects(report).is_empty() && self.describe_gap(report).is_none());
+        let effects_pass = self.unaccepted_effects(report).is_empty() && self.describe_gap(report).is_none();
         would_activate && report.commands > 0 && replies_pass && effects_pass
     }
 
@@ -119,9 +115,7 @@ impl Expectations {
         let gap = self.describe_gap(report);
         output.line("");
         if unaccepted.is_empty() && gap.is_none() {
-            let text = if report.effects.is_none() {
-                "passed, but this host compares only replies: upgrade it to compare rows and other effects"
-            } else if uncompared_writes(report) > 0 {
+            let text = if uncompared_writes(report) > 0 {
                 "passed, but the rows of large writes were not compared"
             } else if report.differing == 0 && effect_differences(report).is_empty() {
                 "passed: replies, rows, events, alarms, calls and files are the same"
@@ -131,20 +125,15 @@ impl Expectations {
             output.print(&output.verdict(text, true));
             return;
         }
-        let is_only_warning = self.are_met(report);
-        let label = if is_only_warning { "warning" } else { "failed" };
         if let Some(gap) = gap {
-            output.print(&output.verdict(&format!("{label}: {gap}"), false));
+            output.print(&output.verdict(&format!("failed: {gap}"), false));
         }
         if !unaccepted.is_empty() {
-            let text = format!("{label}: the modules differ in {}", unaccepted.join(", "));
+            let text = format!("failed: the modules differ in {}", unaccepted.join(", "));
             output.print(&output.verdict(&one_line(&text), false));
             let flags: Vec<_> =
                 unaccepted.iter().map(|subject| format!("--accept {}", quoted(Path::new(subject)))).collect();
             output.line(&format!("  if that is intended, add {}", one_line(&flags.join(" "))));
-        }
-        if is_only_warning {
-            output.line("  --strict, or `checks = \"strict\"` in telegraft.toml, makes this a failure");
         }
     }
 }
@@ -156,10 +145,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_compares_only_replies_fails_a_strict_rehearsal() {
+    fn a_host_that_compares_only_replies_fails_a_rehearsal() {
         let report = RehearsalReport { activation: Some(DryRunReport::default()), commands: 1, ..Default::default() };
-        assert!(Expectations::default().are_met(&report));
-        assert!(!Expectations { is_strict: true, ..Expectations::default() }.are_met(&report));
+        assert!(!Expectations::default().are_met(&report));
         assert_eq!(uncompared_writes(&report), 1);
     }
 }

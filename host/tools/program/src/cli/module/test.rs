@@ -24,10 +24,11 @@ use telegraft_scenario::{
     FailedSeed, Mistake, Module, Report, RunError, Scenario, SeedResult, SeedRun, StepFailure, Tally,
 };
 
-use super::author::has_strict_checks;
-
 /// Number of trace lines shown with a failure; a replay shows all.
 const TRACE_LINES_SHOWN: usize = 30;
+
+/// Scripts may read this key of `--json`. Whatever 0.6.0 listed in it now fails the seed.
+const WARNINGS: [&str; 0] = [];
 
 /// `telegraft module test`
 #[derive(Args, Debug)]
@@ -83,11 +84,8 @@ pub async fn run(args: &TestArgs, output: Output) -> Result<(), Failure> {
     let module = Module::new(bytes)
         .map_err(|failure| Failure::usage(format!("{}: {}", args.file.display(), chain(&failure))))?;
     let read_module = |file: &Path| read(file).map_err(|failure| anyhow::Error::msg(failure.message));
-    let mut scenario = Scenario::from_file_with_reader(&args.scenario, &module, &read_module)
+    let scenario = Scenario::from_file_with_reader(&args.scenario, &module, &read_module)
         .map_err(|mistake| mistake_failure(&mistake))?;
-    if has_strict_checks(&args.scenario)? {
-        scenario.inherit_strict_checks();
-    }
     match args.seed {
         Some(seed) => run_one(args, &scenario, seed, output),
         None => run_many(args, scenario, output).await,
@@ -104,9 +102,8 @@ fn run_one(args: &TestArgs, scenario: &Scenario, seed: u64, output: Output) -> R
     }
     let Some(wrong) = played.wrong.clone() else {
         if output.json {
-            return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string(), "warnings": scenario.warnings() }));
+            return output.json(&json!({ "passed": true, "seed": seed, "story": played.story, "events_digest": played.digest.to_string(), "warnings": WARNINGS }));
         }
-        print_warnings(&scenario.warnings(), output);
         output.line(&format!("seed {seed} passed (event digest {})", played.digest));
         return Ok(());
     };
@@ -140,8 +137,7 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
                 thread_bar.set_message("a seed failed");
             }
         };
-        let result = scenario.run_seeds(&SeedRun { seeds: first..end, jobs, progress: &progress, stop: &thread_stop });
-        (result, scenario.warnings())
+        scenario.run_seeds(&SeedRun { seeds: first..end, jobs, progress: &progress, stop: &thread_stop })
     });
     let result = tokio::select! {
         result = &mut running => result,
@@ -152,15 +148,14 @@ async fn run_many(args: &TestArgs, scenario: Scenario, output: Output) -> Result
         }
     };
     bar.finish_and_clear();
-    let (result, warnings) =
-        result.map_err(|error| Failure::refused(format!("the simulator itself failed: {error}")))?;
+    let result = result.map_err(|error| Failure::refused(format!("the simulator itself failed: {error}")))?;
     match result {
         Ok(report) if report.passed < args.seeds => Err(Failure::refused(format!(
             "stopped by a signal after {} of {}; those passed",
             format_count(report.passed),
             counted(args.seeds, "seed")
         ))),
-        Ok(report) => report_passed(args, &report, &warnings, output),
+        Ok(report) => report_passed(args, &report, output),
         Err(RunError::Mistake(mistake)) => Err(mistake_failure(&mistake)),
         Err(RunError::Failed(failed)) => report_failed(args, &failed, true, output),
     }
@@ -198,27 +193,15 @@ fn tally_json(tally: &Tally) -> Value {
     })
 }
 
-/// Prints the failures of the module that no step has expected.
-fn print_warnings(warnings: &[String], output: Output) {
-    for warning in warnings {
-        output.line(&format!("warning: {warning}"));
-    }
-    if !warnings.is_empty() {
-        output
-            .line("To make such failures fail the test, put checks = \"strict\" in telegraft.toml or in the scenario.");
-    }
-}
-
 /// Prints the summary of a simulation in which all seeds have passed: its speed, and counts of what happened in it.
-fn report_passed(args: &TestArgs, report: &Report, warnings: &[String], output: Output) -> Result<(), Failure> {
+fn report_passed(args: &TestArgs, report: &Report, output: Output) -> Result<(), Failure> {
     let tally = &report.tally;
     if output.json {
         return output.json(&json!({
             "passed": true, "first": args.first, "seeds": report.passed, "wall_s": report.wall.as_secs_f64(), "tally": tally_json(tally),
-            "warnings": warnings,
+            "warnings": WARNINGS,
         }));
     }
-    print_warnings(warnings, output);
     output.line(&format!(
         "{} passed in {:.1} s ({:.0} a second; {:.0} simulated seconds)",
         counted(report.passed, "seed"),

@@ -28,7 +28,6 @@ use telegraft_proto::v1::{
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
-use super::author::has_strict_checks;
 use super::pending_work;
 use super::rehearsal_verdict::{Expectations, parse_subject, uncompared_writes};
 use crate::cli::call::to_hex;
@@ -58,12 +57,10 @@ pub struct RehearseArgs {
     /// Keep one guest instance for many entries, as with `activate --reuse`
     #[arg(long)]
     reuse: bool,
-    /// Also fail if rows, events, alarms, calls or files differ [default: if FILE is in a project with
-    /// `checks = "strict"`]
-    #[arg(long)]
-    strict: bool,
-    /// Like --strict, but accept the differences in table:NAME, events, alarms, calls, files, replies or large-writes.
-    /// May be repeated
+    /// Every rehearsal is strict, but scripts of 0.6.0 say so
+    #[arg(long = "strict", hide = true)]
+    _strict: bool,
+    /// Accept the differences in table:NAME, events, alarms, calls, files, replies or large-writes. May be repeated
     #[arg(long, value_name = "WHAT", value_parser = parse_subject)]
     accept: Vec<String>,
 }
@@ -110,8 +107,7 @@ pub async fn rehearse(
     args: &RehearseArgs,
     output: Output,
 ) -> Result<(), Failure> {
-    let is_strict = args.strict || !args.accept.is_empty() || has_strict_checks(&args.file)?;
-    let expectations = Expectations { is_strict, accepted: args.accept.clone() };
+    let expectations = Expectations { accepted: args.accept.clone() };
     let machine = connection.machine.clone();
     let reuse = args.reuse;
     let last = args.last;
@@ -681,7 +677,9 @@ mod tests {
     #[test]
     fn only_equal_answers_after_a_good_activation_are_safe() {
         let is_safe = |report: &RehearsalReport| Expectations::default().are_met(report);
-        let good = RehearsalReport { activation: Some(DryRunReport::default()), commands: 1, ..Default::default() };
+        let activation = Some(DryRunReport::default());
+        let effects = Some(Default::default());
+        let good = RehearsalReport { activation, effects, commands: 1, ..Default::default() };
         assert!(is_safe(&good));
         assert!(!is_safe(&RehearsalReport { commands: 0, ..good.clone() }));
         assert!(!is_safe(&RehearsalReport { differing: 1, ..good.clone() }));

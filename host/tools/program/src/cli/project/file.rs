@@ -4,14 +4,14 @@
 use std::path::{Path, PathBuf};
 
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of};
+use telegraft_author::{APPLICATION_KEYS, MANIFEST_FILE, MODULE_KEYS, check_name, project_of, refuse_lenient_checks};
 use telegraft_cli_base::{connect::port_of, failure::Failure, files, safe_text::one_line, streams::stderr_line};
 use telegraft_config::settings::parse_duration;
 use telegraft_project::file::{BuildOutput, DeploymentInput, ExternalRules, FileError, ProjectFile};
 use telegraft_proto::route::{REQUEST, RESPONSE};
 use telegraft_server_outside::{addresses::Network, destinations};
 
-use crate::cli::module::author::has_strict_checks;
+use crate::cli::module::author::build_failure;
 
 static RULES: ExternalRules = ExternalRules {
     module_keys: &MODULE_KEYS,
@@ -44,10 +44,10 @@ pub fn load(project: &Path, environment: Option<&str>) -> Result<ProjectFile, Fa
         ))
     };
     let folder = project_of(project).filter(|folder| folder.join(MANIFEST_FILE).exists()).ok_or_else(missing)?;
-    let text = files::read_text(&folder.join(MANIFEST_FILE))?;
-    let file = ProjectFile::parse(folder, text, environment, &RULES).map_err(file_error_failure)?;
-    has_strict_checks(&file.folder)?;
-    Ok(file)
+    let path = folder.join(MANIFEST_FILE);
+    let text = files::read_text(&path)?;
+    refuse_lenient_checks(&path, &text).map_err(|error| build_failure(error, false))?;
+    ProjectFile::parse(folder, text, environment, &RULES).map_err(file_error_failure)
 }
 
 /// The failure for a mistake in the file.
