@@ -172,8 +172,10 @@ async fn a_machine_that_is_still_to_be_replaced_is_not_taken_for_a_restored_one(
     let keeping = site.try_sh(&cluster, "telegraft restore banks.tar --all").await?;
     ensure!(is_refused(&keeping, "bank-b exists, but was not restored"), "{keeping:?}");
 
-    let lines = format!("{}; telegraft machine drop bank-b.restored --yes; {to_continue} --yes", deposit("bank-a", 1));
-    site.sh(&cluster, &lines).await?;
+    site.sh(&cluster, &format!("{}; telegraft machine drop bank-b.restored --yes", deposit("bank-a", 1))).await?;
+    let repeated = site.try_sh(&cluster, "telegraft restore banks.tar --all --replace --yes").await?;
+    ensure!(is_refused(&repeated, "1 machine that it no longer awaits: bank-a"), "{repeated:?}");
+    site.sh(&cluster, &format!("{to_continue} --yes")).await?;
     until_balance(&site, &cluster, "bank-a", 2).await?;
     until_balance(&site, &cluster, "bank-b", 100).await?;
     until_healthy(&site, &cluster).await?;

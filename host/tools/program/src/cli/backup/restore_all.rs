@@ -187,6 +187,11 @@ pub async fn run<'p>(
         .iter()
         .filter(|one| options.machines && !before.keeps(&one.name, options.replace, options.continues))
         .collect();
+    let replaced: Vec<&str> =
+        wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect();
+    if options.continues.is_none() && !replaced.is_empty() {
+        unfinished::refuse_repeated_replacement(connection, plan, &replaced, options.records).await?;
+    }
     let arriving = |one: &&'p PlannedMachine| ArrivingMachine {
         name: &one.name,
         replaces: &one.name,
@@ -194,8 +199,7 @@ pub async fn run<'p>(
         timeline: &one.timeline,
     };
     let disagreements = moment::compare(connection, &wanted.iter().map(arriving).collect::<Vec<_>>()).await;
-    confirm(wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect(), options)
-        .await?;
+    confirm(replaced, options).await?;
 
     let record_steps = if options.records { records::restore_steps(plan) } else { None };
     let mut report = RecordsReport::default();
@@ -218,7 +222,10 @@ pub async fn run<'p>(
     let leftovers_after = options.continues.or(is_filling_new_cluster.then_some(MAIN_GROUP));
     if options.replace && options.machines {
         options.continues = options.continues.or(Some(before.last_group));
-        stderr_line(format_args!("note: if this is interrupted, do not repeat it. {}", options.how_to_continue(plan)));
+        stderr_line(format_args!(
+            "note: if this is interrupted, continue with `{}`",
+            options.command_to_continue(plan)
+        ));
     }
     let restore = async {
         let restore_steps = RestoreSteps { connection, plan, compiler, options };

@@ -119,6 +119,46 @@ pub async fn awaited_names(connection: &Connection) -> BTreeSet<String> {
     listed.map(|items| items.into_inner().names.into_iter().collect()).unwrap_or_default()
 }
 
+/// Refuses to replace machines that an unfinished restore of the same machines has already put into service. They may
+/// have acknowledged writes since. `replaced` has the planned machines that exist, and `with_records` says whether the
+/// command restores the records too.
+///
+/// # Errors
+///
+/// Names those machines. Also fails if a cluster that records restores does not answer.
+pub async fn refuse_repeated_replacement(
+    connection: &Connection,
+    plan: &Plan,
+    replaced: &[&str],
+    with_records: bool,
+) -> Result<(), Failure> {
+    let request = connection.request(ListAwaitedItems {});
+    let listed =
+        Operation::repeatable("asking for unfinished restores").run(connection.machines().list_awaited(request)).await;
+    let AwaitedItems { names, records } = match listed {
+        Err(failure) if lack_of_support(&failure).is_some() => return Ok(()),
+        listed => listed?,
+    };
+    let awaited: BTreeSet<&str> = names.iter().map(String::as_str).collect();
+    let is_unfinished = (records && with_records) || planned_names(plan).any(|name| awaited.contains(name));
+    let in_service: Vec<&str> = replaced.iter().copied().filter(|name| !awaited.contains(name)).collect();
+    if !is_unfinished || in_service.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::refused(format!(
+        "nothing was replaced, because an earlier restore is not complete. This command would discard the new writes of {} \
+         that it no longer awaits: {}\n  `telegraft status` names the command that continues that restore\n  to begin \
+         again and lose those writes, first run `telegraft cluster abandon-restore`",
+        counted(in_service.len() as u64, "machine"),
+        abbreviate_names(in_service.into_iter())
+    )))
+}
+
+/// The names of a plan's machines, including those that cannot be restored.
+fn planned_names(plan: &Plan) -> impl Iterator<Item = &str> {
+    plan.machines.iter().map(|machine| &*machine.name).chain(plan.lost.iter().map(|(name, _)| name.as_str()))
+}
+
 /// Refuses a backup of the machines whose names begin with `prefix` while a restore awaits some of them. Such a backup
 /// would look complete, and could replace the very file that the restore needs.
 ///
@@ -143,8 +183,7 @@ pub async fn refuse_backup_if_incomplete(connection: &Connection, prefix: &str) 
 /// the command has left the cluster's own machine of a name alone.
 pub async fn check_complete(connection: &Connection, plan: &Plan, is_kept: impl Fn(&str) -> bool) -> Option<Failure> {
     let awaited = awaited_names(connection).await;
-    let planned = plan.machines.iter().map(|machine| &machine.name).chain(plan.lost.iter().map(|(name, _)| name));
-    let names: Vec<&str> = planned.filter(|name| awaited.contains(*name)).map(String::as_str).collect();
+    let names: Vec<&str> = planned_names(plan).filter(|name| awaited.contains(*name)).collect();
     if names.is_empty() {
         return None;
     }
