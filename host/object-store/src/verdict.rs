@@ -12,7 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use telegraft_raft::Index;
 
-use crate::{FailureKind, Location, names::machine_location};
+use crate::{
+    FailureKind, Location,
+    names::{machine_location, machine_of_location},
+};
 
 /// The name of the location of all verdicts.
 pub const CHECKS_FOLDER: &str = "_checks";
@@ -40,6 +43,11 @@ pub struct Verdict {
     pub needs_backup_from: Option<Index>,
     /// Whether damage, and not only a cold storage class, keeps that state from being restored.
     pub is_newest_damaged: bool,
+    /// The undamaged backups that no host removes before they expire, unless the machine gets a newer one: the newest
+    /// backup of a present machine, and all of a former one.
+    pub lasting_backups: BTreeSet<String>,
+    /// The backups of a former machine that were lasting at an earlier check, and are gone.
+    pub lost_backups: BTreeSet<String>,
 }
 
 /// A state that can be restored.
@@ -56,6 +64,17 @@ impl Verdict {
     /// The location of the verdicts on the files that an origin has under one name, within that of all machines.
     pub fn location(root: &Location, origin: &str, machine: &str) -> Location {
         machine_location(&root.within(CHECKS_FOLDER), &format!("{origin}-{machine}"))
+    }
+
+    /// The origin and the machine of a [location](Self::location) with this name. An origin has no hyphen.
+    pub fn subject_of_location(name: &str) -> Option<(&str, String)> {
+        let (origin, machine) = name.split_once('-')?;
+        Some((origin, machine_of_location(machine)))
+    }
+
+    /// Whether it has found damage or a loss.
+    pub fn has_harm(&self) -> bool {
+        !self.damaged.is_empty() || !self.lost_backups.is_empty()
     }
 
     /// The name of its file.

@@ -192,6 +192,7 @@ impl<'a> Checker<'a> {
             needed.extend(segments.iter().filter(|segment| segment.last > newest.index).map(SegmentFile::name));
         }
         verdict.needs_backup_from = needed.iter().any(|name| verdict.excludes(name)).then_some(end);
+        verdict.lasting_backups.extend(Some(newest.name()).filter(|name| !verdict.damaged.contains_key(name)));
         verdict.is_newest_damaged = needed.iter().any(|name| verdict.damaged.contains_key(name));
     }
 

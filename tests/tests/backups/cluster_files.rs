@@ -1,6 +1,9 @@
 //! Hosts also check the files that belong to no present machine, and `status` says up to when the cluster can be restored.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -11,7 +14,6 @@ use telegraft_tests::{
 };
 
 use super::{
-    backups_in,
     checks::{OFTEN, flip_bit, largest_pack},
     scheduled::{
         create_machine, expect, files, next_backup, put_large, put_to, start_with_backups, until_backed_up,
@@ -69,8 +71,45 @@ async fn damage_to_the_backups_of_a_dropped_machine_is_reported_until_they_are_g
 
     // It is a warning, because nobody can write another backup of that machine.
     until("a passing status", PATIENCE, async || run(&cluster, &["status"]).await).await?;
-    backups_in(&gone)?.iter().try_for_each(fs::remove_file)?;
+    fs::remove_file(gone.join(&backup))?;
     until_condition(&cluster, "backup_damaged", false).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_loss_of_a_dropped_machines_backups_is_reported_until_they_are_back_or_given_up() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let elsewhere = tempfile::tempdir()?;
+    let gone = folder.path().join("gone");
+    let moved = elsewhere.path().join("gone");
+    let mut cluster = start_with_backups(1, folder.path(), OFTEN).await?;
+    let backup = create_backed_up(&cluster, folder.path(), "gone").await?;
+    run(&cluster, &["machine", "drop", "gone", "--yes"]).await?;
+    let verdict = until("a verdict that names the backup", PATIENCE, async || {
+        let names_it = |file: &PathBuf| fs::read_to_string(file).is_ok_and(|text| text.contains(&backup));
+        files(&folder.path().join("_checks"), ".json").into_keys().find(names_it).context("there is none")
+    })
+    .await?;
+    // After a restart, only that verdict tells the host of the machine.
+    cluster.kill(1)?;
+    fs::rename(&gone, &moved)?;
+    cluster.start_host(1).await?;
+    until_damage_is_reported(&cluster, "the former machine gone has lost").await?;
+    fs::rename(&moved, &gone)?;
+    until_condition(&cluster, "backup_damaged", false).await?;
+
+    fs::remove_file(gone.join(&backup))?;
+    until_damage_is_reported(&cluster, &format!("has lost 1 of its backups, among them {backup}")).await?;
+    cluster.kill(1)?;
+    fs::remove_dir_all(verdict.parent().context("no folder")?)?;
+    cluster.start_host(1).await?;
+    // The report of other damage shows that the checks run again.
+    let other = create_backed_up(&cluster, folder.path(), "other").await?;
+    run(&cluster, &["machine", "drop", "other", "--yes"]).await?;
+    flip_bit(&folder.path().join("other").join(other))?;
+    until_damage_is_reported(&cluster, "of the former machine other").await?;
+    let status = at(cluster.client(1)?, &["status"]).await?;
+    ensure!(!status.stdout.contains("has lost"), "{status:?}");
     cluster.passed()
 }
 

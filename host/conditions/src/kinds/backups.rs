@@ -45,7 +45,7 @@ pub const BACKUP_LATE: Kind = Kind {
 pub const BACKUP_DAMAGED: Kind = Kind {
     name: "backup_damaged",
     severity: Severity::Warning,
-    summary: "Older backups, segments or records are damaged, and the cluster could not repair them.",
+    summary: "Older backups, segments or records are damaged beyond repair, or a former machine has lost a backup.",
     action: "Find out what has changed or removed files in `backups.folder`. `telegraft backup list` shows what you can \
              still restore. The condition ends when the damaged files are replaced or removed.",
     runbook: "docs/operating/backup-storage.md",

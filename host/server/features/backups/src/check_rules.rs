@@ -64,7 +64,7 @@ impl CheckRules {
 
     /// When the check after the one with this verdict is due.
     pub(crate) fn due_after(&self, verdict: &Verdict) -> SystemTime {
-        let interval = if verdict.damaged.is_empty() { self.interval } else { self.interval_after_damage };
+        let interval = if verdict.has_harm() { self.interval_after_damage } else { self.interval };
         let checked_at = later(SystemTime::UNIX_EPOCH, Duration::from_micros(verdict.checked_us));
         // A time in the future comes from a wrong clock.
         later(checked_at.min(SystemTime::now()), interval)

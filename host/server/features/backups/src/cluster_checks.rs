@@ -10,7 +10,7 @@ use telegraft_directory::{DIRECTORY_GROUP, ModuleFiles, State, machine_name_mist
 use telegraft_object_store::{
     FailureKind, Location,
     names::{RECORDS_FOLDER, StoredBackup, machine_location, machine_of_location},
-    verdict::Verdict,
+    verdict::{CHECKS_FOLDER, Verdict},
 };
 use telegraft_restore::{
     check::{Checker, REQUEST_BYTES, check_records},
@@ -23,6 +23,8 @@ use telegraft_server_member::host::state::HostState;
 use crate::{
     check_rules::CheckRules,
     cluster_verdicts::{FileSet, Generation, LastCheck, MachineName, Task},
+    expiry::has_expired_marker,
+    losses::note_losses,
     place::{MachineLocation, own_group_of},
     recorder::RecordsWriter,
     removal::later,
@@ -132,6 +134,9 @@ impl ClusterChecks {
             }
             tokio::time::sleep(pace(REQUEST_BYTES)).await;
         }
+        // A machine that has lost all of its backups is known only by its verdict.
+        let checked = self.former_machines_with_verdicts(&step.root, &state).await?;
+        verdicts.add_folder(step.generation, CHECKS_FOLDER.to_owned(), checked);
         first_error.map_or(Ok(()), Err)?;
         verdicts.plan_search(step.generation, later(started_at, self.rules.interval));
         Ok(())
@@ -151,6 +156,20 @@ impl ClusterChecks {
             backups.filter_map(|backup| own_group_of(&backup.origin, &self.host, state)).collect();
         groups.retain(|group| state.machines.get(group).is_none_or(|record| record.name != name));
         Ok(groups.into_iter().map(|group| MachineName { group, name: name.clone() }).collect())
+    }
+
+    /// The machines of this cluster that have a verdict under a name that they no longer have.
+    async fn former_machines_with_verdicts(&self, root: &Location, state: &State) -> anyhow::Result<Vec<MachineName>> {
+        let folders = match root.within(CHECKS_FOLDER).list_children().await {
+            Err(error) if FailureKind::of(&error) == FailureKind::Missing => Vec::new(),
+            listed => listed?,
+        };
+        let former_machine = |folder: &String| {
+            let (origin, name) = Verdict::subject_of_location(folder)?;
+            let group = own_group_of(origin, &self.host, state)?;
+            state.machines.get(&group).is_none_or(|record| record.name != name).then_some(MachineName { group, name })
+        };
+        Ok(folders.iter().filter_map(former_machine).collect())
     }
 
     /// Checks and repairs the files, unless the location has a recent verdict that this host has not read.
@@ -212,7 +231,7 @@ impl ClusterChecks {
         Ok(())
     }
 
-    /// `None` if the location has no such files.
+    /// `None` if the location has no such files, and has lost none.
     async fn read_and_repair(&self, step: &Step<'_>, files: &FileSet) -> anyhow::Result<Option<Reading>> {
         let checked_us = unix_micros(SystemTime::now());
         let mut reading = match files {
@@ -247,13 +266,30 @@ impl ClusterChecks {
     async fn read_former_machine(&self, step: &Step<'_>, machine: &MachineName) -> anyhow::Result<Option<Reading>> {
         let location = machine_location(&step.root, &machine.name);
         let place = MachineLocation { location, origin: self.host.origin(machine.group) };
-        if place.backups_if_any().await?.is_empty() {
-            return Ok(None);
+        let files = match place.location.list().await {
+            Err(error) if FailureKind::of(&error) == FailureKind::Missing => Vec::new(),
+            listed => listed?,
+        };
+        let backups = files.iter().filter_map(|file| StoredBackup::from_name(&file.name));
+        let backup_names: BTreeSet<String> =
+            backups.filter(|backup| backup.origin == place.origin).map(|backup| backup.name()).collect();
+        // The stored verdict counts, because an operator accepts a loss by removing it. It is read after the listing,
+        // because the expiry removes it before its marker.
+        let earlier = if has_expired_marker(&files, &place.origin, self.backups.settings.expire_after) {
+            Verdict::default()
+        } else {
+            Verdict::read(&step.root, &place.origin, &machine.name).await?.unwrap_or_default()
+        };
+        if backup_names.is_empty() {
+            let mut verdict = Verdict::default();
+            note_losses(&mut verdict, &earlier, &backup_names);
+            return Ok(verdict.has_harm().then_some(Reading { verdict, has_mended: Ok(false) }));
         }
         let mut modules = self.rules.known_modules();
         let pace = self.rules.pace(step.progress);
-        let findings = Checker::new(&place.location, &place.origin, &mut modules, pace.clone()).run().await?;
+        let mut findings = Checker::new(&place.location, &place.origin, &mut modules, pace.clone()).run().await?;
         self.rules.remember_modules(&modules);
+        note_losses(&mut findings.verdict, &earlier, &backup_names);
         let repair = Repair { backups: &self.backups, host: &self.host, place: &place, pace };
         let has_mended = repair.run(&findings, &modules, &self.module_files).await;
         Ok(Some(Reading { verdict: findings.verdict, has_mended }))

@@ -159,11 +159,11 @@ impl ClusterVerdicts {
         self.update(generation, |known| drop(known.checks.remove(files)));
     }
 
-    /// The verdicts that have found damaged or cold files.
+    /// The verdicts that have found damaged, lost or cold files.
     pub(crate) fn flawed(&self) -> Vec<(FileSet, Arc<Verdict>)> {
         let known = self.knowledge.lock();
         let verdicts = known.checks.iter().filter_map(|(files, last)| Some((files, last.as_ref()?.verdict.as_ref()?)));
-        let flawed = verdicts.filter(|(_, verdict)| !verdict.damaged.is_empty() || !verdict.cold.is_empty());
+        let flawed = verdicts.filter(|(_, verdict)| verdict.has_harm() || !verdict.cold.is_empty());
         flawed.map(|(files, verdict)| (files.clone(), verdict.clone())).collect()
     }
 

@@ -141,6 +141,13 @@ impl Expiry {
     }
 }
 
+/// Whether a former machine's marker is older than `age_max`, so that its backups are being removed on purpose. With
+/// an `age_max` of zero, nothing expires.
+pub(crate) fn has_expired_marker(listed: &[ListedFile], origin: &str, age_max: Duration) -> bool {
+    let marker = listed.iter().find(|file| file.name.strip_prefix(END_PREFIX) == Some(origin));
+    !age_max.is_zero() && marker.is_some_and(|marker| marker.modified.elapsed().is_ok_and(|age| age >= age_max))
+}
+
 /// The origin of a backup, or of a marker.
 fn origin_of(file: &ListedFile) -> Option<String> {
     let marked = file.name.strip_prefix(END_PREFIX).map(str::to_owned);

@@ -38,6 +38,7 @@ mod current;
 mod expiry;
 mod generations;
 mod history;
+mod losses;
 mod module_removal;
 mod modules;
 mod needs;

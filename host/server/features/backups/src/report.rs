@@ -1,6 +1,9 @@
 //! The conditions and the metrics of scheduled backups. Failing controllers are conditions by themselves.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use telegraft_conditions::{
     Condition, Subject,
@@ -12,8 +15,8 @@ use telegraft_conditions::{
 use telegraft_config::settings::{BackupSettings, format_roughly};
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_object_store::{
-    names::{RECORDS_FOLDER, branch_name},
-    verdict::Verdict,
+    names::{RECORDS_FOLDER, StoredBackup, branch_name},
+    verdict::{CHECKS_FOLDER, Verdict},
 };
 use telegraft_proto::v1::CheckedBackups;
 use telegraft_restore::points::{format_time, unix_micros};
@@ -91,6 +94,7 @@ pub(crate) fn add_conditions(backups: &Backups, settings: &BackupSettings, probl
 /// Adds the conditions of the records, and of former machines. Those share one, because their names may be in use again.
 fn add_flaws_of_cluster_files(backups: &Backups, problems: &mut Problems) {
     let mut damaged = Vec::new();
+    let mut with_losses = Vec::new();
     let mut cold = Vec::new();
     for (files, verdict) in backups.cluster_verdicts.flawed() {
         if files == FileSet::Records {
@@ -100,16 +104,24 @@ fn add_flaws_of_cluster_files(backups: &Backups, problems: &mut Problems) {
         if !verdict.damaged.is_empty() {
             damaged.push(verdict.clone());
         }
+        if !verdict.lost_backups.is_empty() {
+            with_losses.push(verdict.clone());
+        }
         if !verdict.cold.is_empty() {
             cold.push(verdict);
         }
     }
+    let mut harms = Vec::new();
     if let Some(mut message) = damaged.first().and_then(|verdict| describe_damage(verdict, "former machine")) {
         if damaged.len() > 1 {
             let count = damaged.len();
             message = format!("{message}. `telegraft backup verify` lists all {count} former machines with damage");
         }
-        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Cluster, message));
+        harms.push(message);
+    }
+    harms.extend(describe_losses(&with_losses));
+    if !harms.is_empty() {
+        problems.add(Condition::new(&BACKUP_DAMAGED, Subject::Cluster, harms.join(". Also, ")));
     }
     if let Some(verdict) = cold.first() {
         let message = format!(
@@ -120,6 +132,23 @@ fn add_flaws_of_cluster_files(backups: &Backups, problems: &mut Problems) {
         );
         problems.add(Condition::new(&BACKUP_COLD, Subject::Cluster, message));
     }
+}
+
+/// Says which backups the former machines with these verdicts have lost, and what ends the report.
+fn describe_losses(verdicts: &[Arc<Verdict>]) -> Option<String> {
+    let verdict = verdicts.first()?;
+    let file = verdict.lost_backups.last()?;
+    let origin = StoredBackup::from_name(file)?.origin;
+    let others = match verdicts.len() - 1 {
+        0 => String::new(),
+        count => format!(". {count} more of the former machines have lost backups"),
+    };
+    Some(format!(
+        "the former machine {} has lost {} of its backups, among them {file}. Put them back, or accept the loss by removing \
+         the subfolder of {CHECKS_FOLDER} whose name begins with {origin}-{others}",
+        verdict.machine,
+        verdict.lost_backups.len(),
+    ))
 }
 
 /// The condition of the cluster's records, if some of their files are damaged.
@@ -230,7 +259,7 @@ pub(crate) fn add_metrics(backups: &Backups, controllers: &Controllers, page: &m
         restorable_age = restorable_age.max(age);
     });
     let flawed = backups.cluster_verdicts.flawed();
-    damaged_count += flawed.iter().filter(|(_, verdict)| !verdict.damaged.is_empty()).count() as u64;
+    damaged_count += flawed.iter().filter(|(_, verdict)| verdict.has_harm()).count() as u64;
     page.add_rows([
         ("backups_damaged", "Machines, also former ones, of which the last check has found a damaged file. The records count as one.", damaged_count),
         (

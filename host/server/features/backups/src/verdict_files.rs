@@ -36,11 +36,16 @@ pub(crate) async fn remove_verdicts(place: &Location, kept_name: Option<&str>) -
     Ok(())
 }
 
-/// Logs the damage that a check has found, unless the `earlier` one has found the same.
+/// Logs the damage and the losses that a check has found, unless the `earlier` one has found the same.
 pub(crate) fn log_new_damage(earlier: Option<&Verdict>, verdict: &Verdict) {
     let is_new = |name: &String| earlier.is_none_or(|earlier| !earlier.damaged.contains_key(name));
     if let Some((file, why)) = verdict.damaged.iter().find(|(name, _)| is_new(name)) {
         let count = verdict.damaged.len();
         tracing::error!(machine = verdict.machine, file, count, "a check has found damage in backups.folder: {why}");
+    }
+    let is_newly_lost = |name: &&String| earlier.is_none_or(|earlier| !earlier.lost_backups.contains(*name));
+    if let Some(file) = verdict.lost_backups.iter().find(is_newly_lost) {
+        let count = verdict.lost_backups.len();
+        tracing::error!(machine = verdict.machine, file, count, "a former machine has lost a backup in backups.folder");
     }
 }
