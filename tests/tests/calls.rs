@@ -1,6 +1,7 @@
 //! Whole-cluster tests of the calls that modules make (docs/modules/calls.md), with the module `teller` and an HTTP
 //! server on loopback.
 
+mod outdated;
 mod parts;
 
 use std::{

@@ -160,6 +160,7 @@ fn creation(u: &mut Unstructured<'_>) -> Result<Body> {
         source,
         former_names,
         asked_us: 0,
+        asked_by: 0,
     }))
 }
 

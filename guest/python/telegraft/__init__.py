@@ -260,11 +260,15 @@ class Store:
         timeout_ms: int = 0,
         retry: Retry | None = None,
         then: Callback[HttpResult] | Callback[HttpPart] | None = None,
+        name: str | None = None,
     ) -> None:
         """Sends a request once this write has succeeded: at least once, and always with the same header Idempotency-Key.
 
         The method is by default POST if there is a `body` or `json` (at most 1 MiB), and otherwise GET. The server may be silent for
-        `timeout_ms`: by default 30 s, and at most 5 minutes. `then` asks for the result: `paid.with_value(order)`."""
+        `timeout_ms`: by default 30 s, and at most 5 minutes. `then` asks for the result: `paid.with_value(order)`. A `name` of
+        1 to 256 bytes is for `cancellation.cancel_call`, and the server does not get it."""
+        if name is not None:
+            headers = {**(headers or {}), calls.NAME_HEADER: checked("the name", name, str)}
         if isinstance(then, Callback) and then.handler.takes_parts:
             headers = {**(headers or {}), calls.PARTS_HEADER: "true"}
         self.send_request(host_request(url, method, headers, body, json, timeout_ms, retry), calls.host_callback(then, None))
@@ -293,6 +297,10 @@ class Store:
 
     def use_tokens(self) -> str | None:
         """For `telegraft.tokens`. None in a read."""
+        raise NotImplementedError
+
+    def use_cancellation(self, name: str) -> None:
+        """For `telegraft.cancellation`."""
         raise NotImplementedError
 
     def send_request(self, request, callback):

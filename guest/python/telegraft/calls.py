@@ -61,6 +61,8 @@ class HttpResult(_Ended):
 
 #: The header by which a request asks the host for parts. It is not sent.
 PARTS_HEADER = "telegraft-parts"
+#: The header by which a request tells the host its name. It is not sent either.
+NAME_HEADER = "telegraft-call-name"
 
 
 class HttpPart:

@@ -27,6 +27,10 @@ with contextlib.suppress(ImportError):
 with contextlib.suppress(ImportError):
     from wit_world.imports.telegraft.machine_v0_2 import continuity, replies, tokens
 
+# Only in the world of a module that imports `telegraft.cancellation`.
+with contextlib.suppress(ImportError):
+    from wit_world.imports.telegraft.machine_v0_2 import cancellation
+
 _ERROR_KINDS = {
     store.Error_Constraint: "constraint",
     store.Error_Invalid: "invalid",
@@ -147,6 +151,11 @@ class HostStore(Store):
 
     def use_tokens(self) -> str | None:
         return tokens.new_secret()
+
+    def use_cancellation(self, name: str) -> None:
+        cancellation.cancel_call(_checked(name, str))
+        # A call's name has the rules of an alarm's.
+        _confirm(self._tally.alarm(name))
 
     def send_request(self, request, callback):
         headers = [calls.Header(*header) for header in request.headers]

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from . import Failure, Store, StoreError
-from .calls import HostCallback
+from .calls import NAME_HEADER, HostCallback
 from .connection import Connection, ConnectionSettings
 from .http import HostRequest
-from .pending import Pending, PendingRequest, PendingWrite
+from .pending import Pending, PendingRequest, PendingWrite, failed
 from .process import Database
 from .wishes import Wishes
 
@@ -32,8 +32,8 @@ class MemoryStore(Store):
         self.settings: dict[str, str | None] = {}
         #: What the current entry has emitted: "emit", a topic and a payload; or "follow" or "unfollow", and two topics.
         self.emitted: list[tuple[str, str, bytes | str]] = []
-        #: The calls of the current entry.
-        self.made: list[Pending] = []
+        #: The calls of the current entry, and in their order the names that it has canceled.
+        self.made: list[Pending | str] = []
         #: What the running call has asked of `telegraft.replies`; None outside of calls.
         self.wishes: Wishes | None = None
         #: What `telegraft.continuity` returns, by the names of its functions.
@@ -122,6 +122,21 @@ class MemoryStore(Store):
             return None
         _, rows = self.rows("SELECT lower(hex(randomblob(16)))")
         return str(rows[0][0])
+
+    def use_cancellation(self, name: str) -> None:
+        self._ask("set-alarm", name, b"")
+        self.made.append(name)
+
+    def cancel_calls(self, name: str) -> None:
+        """For `Machine`. As on a host, the handlers of canceled calls are due at once, in entries of their own."""
+        for call in list(self.calls.values()):
+            if call.outcome or not isinstance(call, PendingRequest) or call.headers.get(NAME_HEADER) != name:
+                continue
+            if call.callback:
+                call.outcome = failed("CANCELLED", "the module has canceled the call", True)
+                call.due_us = self._time_us
+            else:
+                del self.calls[call.id]
 
     def send_request(self, request: HostRequest, callback: HostCallback | None) -> None:
         headers = [part for header in request.headers for part in header]

@@ -420,8 +420,11 @@ class Machine:
         with self.store.calling(kind, self.time_us, self._entropy()):
             reply = run()
         self._emitted += [((self.index, number), *emitted) for number, emitted in enumerate(self.store.emitted)]
-        for call in self.store.made:
-            self._keep(call)
+        for made in self.store.made:
+            if isinstance(made, str):
+                self.store.cancel_calls(made)
+            else:
+                self._keep(made)
         for call in self._waiting_calls:
             call.read_again()
         self._waiting_calls = [call for call in self._waiting_calls if call.is_waiting()]

@@ -5,7 +5,7 @@
 wit_bindgen::generate!({
     path: "../../wit",
     // A component imports only what its module calls.
-    world: "full-state-machine",
+    world: "state-machine-with-cancellation",
     // Parameters are borrowed, so those of a statement are not copied before they are passed to the host.
     ownership: Borrowing { duplicate_if_necessary: true },
     pub_export_macro: true,

@@ -11,6 +11,7 @@ pub mod bindings;
 mod call;
 mod caller;
 mod calls;
+mod cancellation;
 mod collections;
 mod context;
 mod continuity;

@@ -7,17 +7,44 @@ use crate::HttpRequest;
 #[cfg(target_family = "wasm")]
 use crate::bindings::telegraft::machine::{alarms, calls, events};
 
-/// One call of the imports `events`, `alarms` and `calls`.
+/// One call of the imports `events`, `alarms` and `calls`, or in a native test of `cancellation`.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug)]
 pub enum Output<'a> {
-    Emit { topic: &'a str, payload: &'a [u8] },
-    Follow { topic: &'a str, other: &'a str },
-    Unfollow { topic: &'a str, other: &'a str },
-    SetAlarm { name: &'a str, at_us: u64, payload: &'a [u8] },
-    CancelAlarm { name: &'a str },
-    Http { request: &'a HttpRequest, callback: Option<Callback<'a>> },
-    Write { machine: &'a str, method: &'a str, request: &'a [u8], callback: Option<Callback<'a>> },
+    Emit {
+        topic: &'a str,
+        payload: &'a [u8],
+    },
+    Follow {
+        topic: &'a str,
+        other: &'a str,
+    },
+    Unfollow {
+        topic: &'a str,
+        other: &'a str,
+    },
+    SetAlarm {
+        name: &'a str,
+        at_us: u64,
+        payload: &'a [u8],
+    },
+    CancelAlarm {
+        name: &'a str,
+    },
+    Http {
+        request: &'a HttpRequest,
+        callback: Option<Callback<'a>>,
+    },
+    Write {
+        machine: &'a str,
+        method: &'a str,
+        request: &'a [u8],
+        callback: Option<Callback<'a>>,
+    },
+    #[cfg(not(target_family = "wasm"))]
+    CancelCall {
+        name: &'a str,
+    },
 }
 
 /// The name of a call's handler, and its value.

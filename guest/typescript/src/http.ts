@@ -4,6 +4,9 @@ import { UsageError } from "./failure.js";
 import type { HostRequest } from "./store.js";
 import { toBytes, utf8 } from "./utf8.js";
 
+/** The header by which a request tells the host its name. It is not sent. */
+export const NAME_HEADER = "telegraft-call-name";
+
 /** A header's value that the host fills in; see `secret`. */
 export class Secret {
   readonly name: string;
@@ -58,6 +61,8 @@ export interface HttpRequest extends Content {
   /** How long the server may be silent, before its response and within it (30 s); at most 5 minutes. */
   timeoutMs?: number;
   retry?: Retry;
+  /** For `cancelCall`: 1 to 256 bytes. The server does not get it. */
+  name?: string;
 }
 
 /** Headers and a body. */
@@ -144,18 +149,22 @@ function whole(what: string, value = 0, max = 0xffffffff): number {
 }
 
 /** A request as the host takes it. The bindings would trap on a wrong type. */
-export function hostRequest({ method, url, headers, body, json, timeoutMs, retry = {}, ...unknown }: HttpRequest): HostRequest {
+export function hostRequest({ method, url, headers, body, json, timeoutMs, retry = {}, name, ...unknown }: HttpRequest): HostRequest {
   const { attempts, firstPauseMs, pauseMaxMs, giveUpAfterMs, statuses = [], ...unknownOfRetry } = retry;
-  for (const name of Object.keys(unknown)) {
-    throw new UsageError(`a request has no ${name}: it has method, url, headers, body, json, timeoutMs and retry`);
+  for (const key of Object.keys(unknown)) {
+    throw new UsageError(`a request has no ${key}: it has method, url, headers, body, json, timeoutMs, retry and name`);
   }
-  for (const name of Object.keys(unknownOfRetry)) {
-    throw new UsageError(`retry has no ${name}: it has attempts, firstPauseMs, pauseMaxMs, giveUpAfterMs and statuses`);
+  for (const key of Object.keys(unknownOfRetry)) {
+    throw new UsageError(`retry has no ${key}: it has attempts, firstPauseMs, pauseMaxMs, giveUpAfterMs and statuses`);
+  }
+  const content = contentOf({ body, json }, headers);
+  if (name !== undefined) {
+    content.headers.push({ name: NAME_HEADER, value: text("`name`", name) });
   }
   return {
     method: text("`method`", method ?? (body === undefined && json === undefined ? "GET" : "POST")),
     url: text("`url`", url),
-    ...contentOf({ body, json }, headers),
+    ...content,
     timeoutMs: whole("timeoutMs", timeoutMs),
     retry: {
       attempts: whole("retry.attempts", attempts),

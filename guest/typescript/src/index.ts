@@ -5,6 +5,7 @@ import "./json.js";
 
 export type { JsonObject } from "@bufbuild/protobuf";
 export { Backfill, type BackfillStep } from "./backfills.js";
+export { cancelCall } from "./cancellation.js";
 export { Caller, Context } from "./context.js";
 export { continuity } from "./continuity.js";
 export * from "./declared/index.js";

@@ -27,6 +27,10 @@ declare module "telegraft:machine/calls@0.2.0" {
   export function write(machine: string, method: string, request: Uint8Array, callback?: object): void;
 }
 
+declare module "telegraft:machine/cancellation@0.2.0" {
+  export function cancelCall(name: string): void;
+}
+
 declare module "telegraft:machine/settings@0.2.0" {
   export function get(name: string): string | null;
 }

@@ -11,6 +11,11 @@ export type Made = { callback?: Callback } & (
   | { http?: undefined; write: { machine: string; path: string; request: Uint8Array } }
 );
 
+/** A use of `cancelCall`. It ends only the calls before it. */
+export interface Cancellation {
+  canceledName: string;
+}
+
 /** What is known about a result whose handler has failed. */
 export interface Retried {
   /** The time of the next attempt; undefined if the result is parked, or if there is none yet. */

@@ -148,6 +148,11 @@ export abstract class Store {
     throw new TypeError("this store has no tokens");
   }
 
+  /** For `cancelCall`. */
+  hostCancelCall(name: string): void {
+    throw new TypeError(`this store cannot cancel the call ${name}`);
+  }
+
   /** For `Module.http`. */
   abstract sendRequest(request: HostRequest, callback?: Callback): void;
 

@@ -467,10 +467,7 @@ export class Machine<S extends Service = Service> {
   #enter<T>(kind: "write" | "migration", run: () => T): T {
     const reply = this.store.write(this.#context(), () => asModule(run), kind);
     this.#emitted.push(...this.store.emitted.map((emitted, number) => ({ position: `${this.index}.${number}`, ...emitted })));
-    for (const made of this.store.made) {
-      const id = ++this.store.lastCall;
-      this.store.calls.set(id, { ...made, id, madeUs: this.timeUs, failures: 0 });
-    }
+    this.store.keepCalls(this.timeUs);
     this.#notifyObservers();
     return reply;
   }

@@ -6,7 +6,7 @@ import { test } from "node:test";
 import { create, toBinary } from "@bufbuild/protobuf";
 import { FileDescriptorSetSchema } from "@bufbuild/protobuf/wkt";
 
-import { Failure, Module, type Context, type Definition, type Store } from "../src/index.js";
+import { Failure, Module, cancelCall, type Context, type Definition, type Store } from "../src/index.js";
 import { HttpPart } from "../src/parts.js";
 import { Machine, Network, type PendingRequest } from "../src/testing.js";
 
@@ -30,6 +30,9 @@ function answered(store: Store, _context: Context, _value: null, part: HttpPart)
   if (text === "fail") {
     throw new Failure("INTERNAL", "asked to fail");
   }
+  if (text === "[DONE]") {
+    cancelCall(store, "answer");
+  }
   const end = part.result?.response?.status ?? part.result?.error?.code ?? "open";
   store.execute("UPDATE answer SET text = iif(?, '', text) || ?, end = ?", part.isFirst, text, String(end));
 }
@@ -38,7 +41,7 @@ function answered(store: Store, _context: Context, _value: null, part: HttpPart)
 function asked(): { machine: Machine; request: PendingRequest; answer: () => string } {
   const definition = {
     migrations: [(store: Store) => void store.execute("CREATE TABLE answer AS SELECT '' AS text, '' AS end")],
-    commands: { ask: (store: Store) => module.httpInParts(store, { url: "https://llm.example" }, "answered", null) },
+    commands: { ask: (store: Store) => module.httpInParts(store, { url: "https://llm.example", name: "answer" }, "answered", null) },
     handlers: { answered },
   };
   const module: Module<never, { answered: typeof answered }> = new Module(
@@ -80,6 +83,16 @@ test("a handler that fails on a part ends its call, and keeps the earlier parts"
   assert.throws(() => machine.respondInPart(request, "data: fail\n\n"), /asked to fail/);
   assert.equal(answer(), "a ABORTED");
   assert.deepEqual(machine.requests(), []);
+});
+
+test("a handler that cancels its call keeps its part, and gets the result when time passes", () => {
+  const { machine, request, answer } = asked();
+  machine.respondInPart(request, "data: [DONE]\n\n");
+  assert.throws(() => machine.respondInPart(request, "data: late\n\n"), /does not wait for parts/);
+  machine.apply("Ask");
+  machine.advance(0);
+  assert.equal(answer(), "[DONE] CANCELLED");
+  assert.deepEqual(machine.requests().map(({ id }) => id), [request.id + 1n]);
 });
 
 test("a whole response is one last part, which has a body only if it is a success", () => {

@@ -285,11 +285,12 @@ test("a module imports only the optional interfaces that it uses", async (contex
     Status: ["replies"],
     "continuity, files": ["files", "continuity"],
     newSecretToken: ["tokens"],
+    cancelCall: ["cancellation"],
   };
   for (const [names, imports] of Object.entries(cases)) {
     writeFileSync(join(folder, "module.ts"), `import { ${names} } from "@telegraft/module"; export default [${names}];`);
     const bundled = await bundle(join(folder, "module.ts"));
     assert.deepEqual(bundled.imports, imports);
-    assert.deepEqual([...bundled.code.matchAll(/"telegraft:machine\/(files|replies|continuity|tokens)@/g)].map(([, name]) => name), imports);
+    assert.deepEqual([...bundled.code.matchAll(/"telegraft:machine\/(files|replies|continuity|tokens|cancellation)@/g)].map(([, name]) => name), imports);
   }
 });

@@ -350,6 +350,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
         source,
         former_names,
         asked_us: _,
+        asked_by: _,
     } = create;
     check_name(&name)?;
     if by_write {

@@ -8,21 +8,22 @@ use crate::{features::ClusterFeature, state::State};
 /// Maximum number of former names in a record.
 pub const FORMER_NAMES_MAX: usize = 8;
 
-/// Sets `named_us` of the machine that a command has created or renamed, if any. `before` is the state before the
-/// command.
+/// Records when the machine that a command has created or renamed, if any, got its name. `before` is the state before
+/// the command.
 pub(crate) fn record_naming_time(before: &State, state: &mut State, body: Option<&Body>, time_us: u64) {
     if !state.supports(ClusterFeature::MachineDrops) {
         return;
     }
-    let (name, named_us) = match body {
+    let (name, named_us, named_by) = match body {
         Some(Body::CreateMachine(create)) if before.machine(&create.name).is_none() => {
-            (&create.name, if create.asked_us == 0 { time_us } else { create.asked_us })
+            (&create.name, if create.asked_us == 0 { time_us } else { create.asked_us }, create.asked_by)
         }
-        Some(Body::RenameMachine(rename)) => (&rename.to, time_us),
+        Some(Body::RenameMachine(rename)) => (&rename.to, time_us, 0),
         _ => return,
     };
+    let named_index = if state.supports(ClusterFeature::OrderedDrops) { state.index } else { 0 };
     if let Some(machine) = state.machine(name) {
-        state.put_machine(MachineRecord { named_us, ..MachineRecord::clone(machine) });
+        state.put_machine(MachineRecord { named_us, named_index, named_by, ..MachineRecord::clone(machine) });
     }
 }
 

@@ -11,7 +11,7 @@ use crate::value::Value;
 
 /// What the topics of row changes begin with. A guest cannot emit these.
 pub const CHANGES_PREFIX: &str = "changes/";
-/// Maximum size of a topic, and of an alarm's name, in bytes.
+/// Maximum size of a topic, and of the name of an alarm or a call, in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
 /// Maximum number of a guest's outputs in one entry, and of the row changes that are listed.
@@ -23,8 +23,8 @@ const EVENT_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of an alarm's payload, in bytes.
 const ALARM_BYTES_MAX: usize = 64 << 10;
 
-/// One call of a guest's imports `events`, `alarms`, `calls` and `files`; wit/machine.wit describes them. A call of a
-/// server or a machine is an encoded `telegraft.v1.OutgoingCall`, which has been checked.
+/// One call of a guest's imports `events`, `alarms`, `calls`, `cancellation` and `files`; wit/machine.wit describes
+/// them. A call of a server or a machine is an encoded `telegraft.v1.OutgoingCall`, which has been checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields are the parameters of these functions")]
 pub enum Output {
@@ -34,6 +34,7 @@ pub enum Output {
     SetAlarm { name: String, at_us: u64, payload: Vec<u8> },
     CancelAlarm { name: String },
     Call { encoded: Vec<u8> },
+    CancelCall { name: String },
     File { id: String, is_attached: bool },
 }
 
@@ -48,6 +49,7 @@ impl Output {
             Self::CancelAlarm { name } => (8, name, &[], 0),
             Self::Call { encoded } => (9, "", encoded, 0),
             Self::File { id, is_attached } => (10, id, &[], u64::from(*is_attached)),
+            Self::CancelCall { name } => (11, name, &[], 0),
         }
     }
 
@@ -78,7 +80,7 @@ impl Output {
                 check_topic(topic).and_then(|()| check_topic(other))
             }
             Self::SetAlarm { name, payload, .. } => check_name(name).and_then(|()| size(payload, ALARM_BYTES_MAX)),
-            Self::CancelAlarm { name } => check_name(name),
+            Self::CancelAlarm { name } | Self::CancelCall { name } => check_name(name),
             Self::Call { .. } | Self::File { .. } => Ok(()),
         }
     }

@@ -10,7 +10,7 @@ pub(crate) use self::generated::{exports, telegraft};
 mod generated {
     wasmtime::component::bindgen!({
         path: "../../wit",
-        world: "full-state-machine",
+        world: "state-machine-with-cancellation",
         imports: { default: trappable },
     });
 }
@@ -68,6 +68,7 @@ impl Contract {
                 "replies",
                 "continuity",
                 "tokens",
+                "cancellation",
             ],
         };
         interfaces.iter().map(|interface| self.qualified_name(interface)).collect()

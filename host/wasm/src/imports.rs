@@ -10,7 +10,7 @@ use crate::{
     allocator::Imports,
     bindings::{
         Contract,
-        telegraft::machine::{alarms, calls, events, files, log, replies::Detail, settings, store},
+        telegraft::machine::{alarms, calls, cancellation, events, files, log, replies::Detail, settings, store},
     },
     budgeted::{self, BudgetedItem, ListItem},
     engine::CompilerError,
@@ -69,10 +69,10 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
     Ok(linker.finish())
 }
 
-/// Offers `events`, `alarms` and `calls`. Unlike the generated functions, these have the store, with the guest's stack
-/// and fuel.
+/// Offers `events`, `alarms`, `cancellation` and `calls`. Unlike the generated functions, these have the store, with
+/// the guest's stack and fuel.
 fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
-    use self::{alarms::Host as _, calls::Host as _, events::Host as _};
+    use self::{alarms::Host as _, calls::Host as _, cancellation::Host as _, events::Host as _};
     type Callback = Option<calls::Callback>;
     let callback_bytes = |callback: &Callback| callback.as_ref().map_or(0, |it| it.handler.len() + it.value.len());
 
@@ -90,6 +90,9 @@ fn offer_outputs(linker: &mut Imports<GuestState>) -> wasmtime::Result<()> {
         add_output(store, Some(name.len() + payload.len()), |state| state.set(name, at_us, payload))
     })?;
     instance.procedure("cancel", |store, (name,)| add_output(store, None, |state| state.cancel(name)))?;
+
+    let mut instance = linker.interface(&Contract::V0_2.qualified_name("cancellation"))?;
+    instance.procedure("cancel-call", |store, (name,)| add_output(store, None, |state| state.cancel_call(name)))?;
 
     let mut instance = linker.interface(&Contract::V0_2.qualified_name("calls"))?;
     instance.procedure("http", move |store, (request, callback): (budgeted::HttpRequest, Callback)| {

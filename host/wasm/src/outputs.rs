@@ -1,4 +1,4 @@
-//! The WIT imports `events`, `alarms` and `calls`, as a thin layer over the effects of the entry.
+//! The WIT imports `events`, `alarms`, `calls` and `cancellation`, as a thin layer over the effects of the entry.
 
 use prost_reflect::prost::Message as _;
 use telegraft_ports::{
@@ -9,7 +9,7 @@ use telegraft_proto::v1::OutgoingCall;
 use telegraft_sqlite::Output;
 
 use crate::{
-    bindings::telegraft::machine::{alarms, calls, events, log::Level},
+    bindings::telegraft::machine::{alarms, calls, cancellation, events, log::Level},
     outgoing,
     state::GuestState,
 };
@@ -66,6 +66,12 @@ impl alarms::Host for GuestState {
 
     fn cancel(&mut self, name: String) -> wasmtime::Result<()> {
         self.output(Output::CancelAlarm { name })
+    }
+}
+
+impl cancellation::Host for GuestState {
+    fn cancel_call(&mut self, name: String) -> wasmtime::Result<()> {
+        self.output(Output::CancelCall { name })
     }
 }
 

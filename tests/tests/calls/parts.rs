@@ -22,7 +22,7 @@ use telegraft_tests::{
     tellers::Request,
 };
 use tokio::{
-    io::{AsyncWriteExt as _, BufReader},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
     sync::watch,
     time::{sleep, timeout},
@@ -74,13 +74,22 @@ impl Server {
         socket.set_nodelay(true)?;
         let mut socket = BufReader::new(socket);
         let request = Request::read(&mut socket).await?;
-        ensure!(request.header("telegraft-parts").is_empty(), "the host's own header is sent");
+        for name in ["telegraft-parts", "telegraft-call-name"] {
+            ensure!(request.header(name).is_empty(), "the host's own header {name} is sent");
+        }
         let number = self.requests.fetch_add(1, SeqCst) + 1;
+        if request.path == "/mute" {
+            return until_closed(socket).await;
+        }
         socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n").await?;
         let (count, pause_ms) = match request.path.as_str() {
             "/slow" => (50, 100),
             "/fast" => (FAST_EVENTS, 1),
             "/endless" => (usize::MAX, 20),
+            "/lingering" => {
+                socket.write_all(b"data: a\n\ndata: [DONE]\n\n").await?;
+                return until_closed(socket).await;
+            }
             _ => {
                 // The pauses fall into the character and into the secret, and outlast the time between two parts.
                 let secret = request.header("authorization");
@@ -103,6 +112,12 @@ impl Server {
         }
         Ok(())
     }
+}
+
+/// Sends nothing more, and waits until the host closes the connection.
+async fn until_closed(mut socket: BufReader<TcpStream>) -> Result<()> {
+    socket.read_to_end(&mut Vec::new()).await?;
+    Ok(())
 }
 
 /// Asks the server, with the path as the id of the answer.
@@ -189,6 +204,38 @@ async fn a_live_read_shows_the_parts_of_one_attempt_without_secrets() -> Result<
     }
     tellers.cluster.wait_for_agreement().await?;
     tellers.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_module_that_cancels_its_call_frees_a_silent_connection() -> Result<()> {
+    // Less than the request's timeout, after which the host would close the connection anyway.
+    const CLOSING_TIME_MAX: Duration = Duration::from_secs(20);
+    let tables = "[destinations]\nloopback = true\n".to_owned();
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    cluster.install(scribe::MODULE).await?;
+    let client = Client::new(cluster.clients().iter().map(|host| host.address().to_string()), Options::default())?;
+    let server = Server::start().await?;
+    for (number, path, text) in [(1, "/lingering", "a[DONE]"), (2, "/mute", "")] {
+        let question = Question { id: path.to_owned(), url: format!("{}{path}", server.url), ..Question::default() };
+        client.write::<()>(scribe::ASK, &question).await?;
+        until("the request", PATIENCE, async || {
+            ensure!(server.requests.load(SeqCst) == number);
+            Ok(())
+        })
+        .await?;
+        if path == "/mute" {
+            client.write::<()>(scribe::STOP, &Key { id: path.to_owned() }).await?;
+        }
+        let answer = watch_until(&client, path, |answer| answer.results > 0).await?;
+        ensure!(answer.code == Code::Cancelled as u32 && answer.text == text, "{answer:?}");
+        until("the end of the connection", CLOSING_TIME_MAX, async || {
+            ensure!(server.open_responses.load(SeqCst) == 0, "it is still open");
+            Ok(())
+        })
+        .await?;
+    }
+    ensure!(server.requests.load(SeqCst) == 2, "a canceled call was sent again");
+    cluster.passed()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

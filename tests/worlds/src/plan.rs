@@ -355,6 +355,7 @@ pub enum Feature {
     ReportedUnfinishedRestore,
     ResumedFollower,
     InterruptedAnswer,
+    StoppedAnswer,
 }
 
 impl Load {

@@ -44,7 +44,15 @@ pub(crate) struct Outputs {
     pub emitted: Vec<EventRecord>,
     /// The last change of each alarm; `None` if it is canceled.
     pub alarms: BTreeMap<String, Option<Alarm>>,
-    pub calls: Vec<OutgoingCall>,
+    pub calls: Vec<CallOutput>,
+}
+
+/// What a write does with the module's calls.
+#[derive(Debug)]
+pub(crate) enum CallOutput {
+    Make(Box<OutgoingCall>),
+    /// Cancels the earlier calls with this name.
+    Cancel(String),
 }
 
 impl Outputs {
@@ -64,6 +72,7 @@ impl Outputs {
             Output::CancelAlarm { name } => {
                 self.alarms.insert(name.into(), None);
             }
+            Output::CancelCall { name } => self.calls.push(CallOutput::Cancel(name.into())),
             Output::Http { request, callback } => self.add_call(Callee::Http(request.clone()), callback),
             Output::Write { machine, method, request, callback } => {
                 let callee = Callee::Machine { name: machine.into(), method: method.into(), request: request.into() };
@@ -74,12 +83,12 @@ impl Outputs {
 
     fn add_call(&mut self, callee: Callee, callback: Option<Callback<'_>>) {
         let (handler, value) = callback.map(|Callback(handler, value)| (handler.to_owned(), value.to_vec())).unzip();
-        self.calls.push(OutgoingCall { callee, handler, value: value.unwrap_or_default() });
+        self.calls.push(CallOutput::Make(Box::new(OutgoingCall { callee, handler, value: value.unwrap_or_default() })));
     }
 }
 
 /// The name and the arguments of the request with which the store validates an output. `unfollow` is validated like
-/// `follow`, and canceling an alarm like setting it, because they have the same rules.
+/// `follow`, and canceling an alarm or a call like setting an alarm, because they have the same rules.
 pub(super) fn validation_request<'a>(output: Output<'a>) -> (&'static str, Vec<Param<'a>>) {
     let callback_arguments = |callback: Option<Callback<'a>>| match callback {
         Some(Callback(handler, value)) => vec![Param::Text(handler), Param::Blob(value)],
@@ -91,7 +100,9 @@ pub(super) fn validation_request<'a>(output: Output<'a>) -> (&'static str, Vec<P
             ("follow", vec![Param::Text(topic), Param::Text(other)])
         }
         Output::SetAlarm { name, payload, .. } => ("set-alarm", vec![Param::Text(name), Param::Blob(payload)]),
-        Output::CancelAlarm { name } => ("set-alarm", vec![Param::Text(name), Param::Blob(&[])]),
+        Output::CancelAlarm { name } | Output::CancelCall { name } => {
+            ("set-alarm", vec![Param::Text(name), Param::Blob(&[])])
+        }
         Output::Http { request: HttpRequest { method, url, headers, body, timeout, .. }, callback } => {
             let timeout_ms = i64::try_from(timeout.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX);
             let mut arguments = callback_arguments(callback);

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 
 use super::live::next_attempt_us;
 use crate::{
-    Failure,
+    CallError, Code, Failure,
     calls::{CallResult, Outcome},
-    sqlite::outputs::{Callee, OutgoingCall},
+    cancellation::NAME_HEADER,
+    sqlite::outputs::{CallOutput, Callee, OutgoingCall},
 };
 
 /// A call whose result has not been applied.
@@ -23,7 +24,8 @@ pub struct PendingCall {
     pub value: Vec<u8>,
     /// The time of the write that has made the call.
     pub time_us: u64,
-    /// Set if the call has a result, on which its handler has failed.
+    /// Set if the call has a result, on which its handler has failed. A canceled call has it too, with 0 failures,
+    /// until time passes and its handler runs.
     pub failed: Option<FailedHandler>,
 }
 
@@ -52,13 +54,38 @@ pub(super) struct PendingCalls {
 }
 
 impl PendingCalls {
-    /// Keeps the calls of an entry that has succeeded.
-    pub(super) fn commit(&mut self, time_us: u64, made: Vec<OutgoingCall>) {
-        for OutgoingCall { callee, handler, value } in made {
-            self.last_id += 1;
-            let id = self.last_id;
-            self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None });
+    /// Keeps the calls of an entry that has succeeded, and ends those that it has canceled.
+    pub(super) fn commit(&mut self, time_us: u64, outputs: Vec<CallOutput>) {
+        for output in outputs {
+            match output {
+                CallOutput::Make(call) => {
+                    let OutgoingCall { callee, handler, value } = *call;
+                    self.last_id += 1;
+                    let id = self.last_id;
+                    self.pending.insert(id, PendingCall { id, callee, handler, value, time_us, failed: None });
+                }
+                CallOutput::Cancel(name) => self.cancel(&name, time_us),
+            }
         }
+    }
+
+    /// Ends the unanswered calls with this name. As on a host, their handlers are due at once, in entries of their own.
+    fn cancel(&mut self, name: &str, time_us: u64) {
+        const MESSAGE: &str = "the module has canceled the call";
+        self.pending.retain(|id, call| {
+            let has_name = matches!(&call.callee, Callee::Http(request) if request.header(NAME_HEADER) == Some(name));
+            if !has_name || call.failed.is_some() {
+                return true;
+            }
+            if call.handler.is_none() {
+                return false;
+            }
+            let error = CallError { code: Code::Cancelled, message: MESSAGE.to_owned(), may_have_arrived: true };
+            let failure = Failure::aborted(MESSAGE);
+            call.failed = Some(FailedHandler { failures: 0, failure, due_us: Some(time_us), outcome: error.into() });
+            self.due.push((time_us, *id));
+            true
+        });
     }
 
     /// The call with this number, if it has no result yet.

@@ -4,7 +4,7 @@
  * The host's interfaces that only some modules import, because earlier hosts lack them. Each name is also that of the library's file
  * that uses the interface, and of the file in `engine/` that imports it.
  */
-export const OPTIONAL_INTERFACES = ["files", "replies", "continuity", "tokens"];
+export const OPTIONAL_INTERFACES = ["files", "replies", "continuity", "tokens", "cancellation"];
 
 /** What a component exports and imports beyond the world `state-machine`. */
 export interface World {

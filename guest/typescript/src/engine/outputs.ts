@@ -16,7 +16,7 @@ const TIMEOUT_MS_MAX = 300_000;
 
 const USUAL_REQUEST = /^(GET|POST|PUT|PATCH|DELETE) https?:\/\/[\w.-]{1,253}(:[1-5]?\d{1,4})?(\/[!-[\]-~]{0,2000})?$/;
 /** The name, the value and the secret, with § between them. */
-const USUAL_HEADER = /^(accept|authorization|content-type|idempotency-key|telegraft-parts|user-agent|x-[\w-]+)§[ -~]*(§[!-~]{1,128})?$/i;
+const USUAL_HEADER = /^(accept|authorization|content-type|idempotency-key|telegraft-call-name|telegraft-parts|user-agent|x-[\w-]+)§[ -~]*(§[!-~]{1,128})?$/i;
 const USUAL_HEADERS_BYTES_MAX = 4 << 10;
 const MACHINE_NAME = /^[a-z0-9][a-z0-9_./-]{0,127}$/;
 

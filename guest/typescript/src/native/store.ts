@@ -1,7 +1,8 @@
 // The store of builds and native tests. A host's own store runs its statements, and checks its events, alarms and calls.
 
 import { Failure, StoreError } from "../failure.js";
-import type { Made, Outgoing } from "../pending.js";
+import { NAME_HEADER } from "../http.js";
+import { failed, type Cancellation, type Made, type Outgoing } from "../pending.js";
 import { Store, type Callback, type HostContinuity, type HostFiles, type HostReplies, type HostRequest } from "../store.js";
 import type { Param, StoredFile, Value } from "../store.js";
 import { Database } from "./database.js";
@@ -71,7 +72,7 @@ export class MemoryStore extends Store {
   isInModule = false;
   /** What the current entry has emitted, and its calls. */
   emitted: Emitted[] = [];
-  made: Made[] = [];
+  made: (Made | Cancellation)[] = [];
   /** Its time, the number and size of its events, calls and changes of alarms, and the first one that was refused. */
   entry: { timeUs: bigint; count: number; bytes: number; refusal?: Failure } = { timeUs: 0n, count: 0, bytes: 0 };
   /** Whether the last call was a read that waits. */
@@ -215,6 +216,38 @@ export class MemoryStore extends Store {
 
   override hostSecretToken(): string | null {
     return this.#isInRead ? null : (this.rows("SELECT lower(hex(randomblob(16)))").rows[0][0] as string);
+  }
+
+  override hostCancelCall(name: string): void {
+    this.#admit("set-alarm", [name, NOTHING]);
+    this.made.push({ canceledName: name });
+  }
+
+  /** Keeps the calls of the entry that has just succeeded, and ends those that it has canceled. */
+  keepCalls(timeUs: bigint): void {
+    for (const made of this.made) {
+      if ("canceledName" in made) {
+        this.#cancelCalls(made.canceledName, timeUs);
+      } else {
+        const id = ++this.lastCall;
+        this.calls.set(id, { ...made, id, madeUs: timeUs, failures: 0 });
+      }
+    }
+  }
+
+  /** As on a host, the handlers of canceled calls are due at once, in entries of their own. */
+  #cancelCalls(name: string, timeUs: bigint): void {
+    for (const call of this.calls.values()) {
+      if (call.outcome || call.http?.headers.find((header) => header.name === NAME_HEADER)?.value !== name) {
+        continue;
+      }
+      if (call.callback) {
+        call.outcome = failed("CANCELLED", "the module has canceled the call", true);
+        call.dueUs = timeUs;
+      } else {
+        this.calls.delete(call.id);
+      }
+    }
   }
 
   sendRequest(http: HostRequest, callback?: Callback): void {

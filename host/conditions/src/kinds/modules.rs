@@ -77,8 +77,8 @@ pub const CALLS_STUCK: Kind = Kind {
 pub const CALLS_HELD: Kind = Kind {
     name: "calls_held",
     severity: Severity::Warning,
-    summary: "A restored or recovered machine has calls that wait for a release.",
-    action: "If the original machine no longer runs, run `telegraft machine calls release`. Otherwise cancel the calls.",
+    summary: "A restored, recovered or rolled-back machine has calls that wait for a release.",
+    action: "Cancel the calls that must not be repeated. Unless an original of the machine still runs, run `telegraft machine calls release`.",
     runbook: "docs/operating/outgoing-calls.md",
     alert_after: Duration::from_mins(10),
 };
@@ -87,8 +87,8 @@ pub const CALLS_HELD: Kind = Kind {
 pub const MACHINE_HELD: Kind = Kind {
     name: "machine_held",
     severity: Severity::Info,
-    summary: "A restored or recovered machine will send no calls until it is released.",
-    action: "If the original machine no longer runs, run `telegraft machine calls release`.",
+    summary: "A restored, recovered or rolled-back machine will send no calls until it is released.",
+    action: "Unless an original of the machine still runs, run `telegraft machine calls release`.",
     runbook: "docs/operating/outgoing-calls.md",
     alert_after: Duration::ZERO,
 };

@@ -12,7 +12,7 @@
 //! 5. uploads with their chunks, complete modules, schema versions, the active module, limits, activations, history;
 //! 6. if the machine has their tables: the settings of events, the events, the alarms, the settings, the calls, the
 //!    rollouts, the marks of imports, the receipts of routes, the fence, the files, the first attempts, the breaks in
-//!    service, the tracked clients.
+//!    service, the tracked clients, the names of calls, the hold after a rollback.
 //!
 //! Not included: the applied index itself (entries that change nothing leave the digest unchanged), the newest entropy,
 //! the effect digest, the texts of the history and of handlers' failures, checkpoints and their reports, the offsets of
@@ -26,8 +26,9 @@ use telegraft_sqlite::{fault, has_settings, is_without_rowid, quote, stored_file
 use crate::{
     options::SESSION_ENTRIES,
     state::schema::{
-        Meta, has_call_tables, has_client_tables, has_continuity_table, has_fence_table, has_first_attempts_table,
-        has_live_tables, has_marks_table, has_peer_tables, has_receipts_table, has_rollouts_table,
+        Meta, has_call_names_table, has_call_tables, has_client_tables, has_continuity_table, has_fence_table,
+        has_first_attempts_table, has_live_tables, has_marks_table, has_peer_tables, has_receipts_table,
+        has_rollback_hold_table, has_rollouts_table,
     },
 };
 
@@ -134,6 +135,12 @@ fn hash_optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Res
     if has_client_tables(conn)? {
         hash_query(conn, hasher, "SELECT * FROM _telegraft_clients ORDER BY session")?;
         hash_query(conn, hasher, "SELECT * FROM _telegraft_client_totals ORDER BY caller")?;
+    }
+    if has_call_names_table(conn)? {
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_call_names ORDER BY name, id")?;
+    }
+    if has_rollback_hold_table(conn)? {
+        hash_query(conn, hasher, "SELECT * FROM _telegraft_rollback_hold")?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Applies the entries that concern the module's own calls: their results, their routes, and an operator's changes.
+//! Applies the entries that concern the module's own calls: their results, their routes, and their cancellation.
 //!
 //! A result counts only if its call is pending, and its entry removes the call. So it is applied once, however many
 //! leaders propose it. If its handler fails, it is kept, and retried like an alarm.
@@ -15,6 +15,7 @@ use telegraft_proto::{
     v1::{CallError, CallResult, CallState, ChangedCalls, OutgoingCall, ResponsePosition, call_result},
 };
 
+use super::outputs::CallOutput;
 use crate::{
     core::{
         Core,
@@ -32,6 +33,7 @@ const CHANGED_MAX: usize = 1_000;
 /// The gRPC code of a canceled call. Handlers get the code and the message, so changing either changes results.
 const CANCELED_CODE: u32 = 1;
 const CANCELED_MESSAGE: &str = "an operator has canceled the call";
+const CANCELED_BY_MODULE_MESSAGE: &str = "the module has canceled the call";
 /// The same for a call whose handler has failed on a part of the response.
 const ABORTED_CODE: u32 = 10;
 const ABORTED_MESSAGE: &str = "the handler has failed on a part of the response";
@@ -66,12 +68,32 @@ impl Core {
         Calls::note_answer(self.conn()?, stream, ended.receiver, call.id)
     }
 
-    /// Stores the calls of an entry that has succeeded.
-    pub(super) fn store_calls(&mut self, batch: &mut Batch, calls: Vec<OutgoingCall>) -> Result<(), MachineFault> {
-        for mut call in calls {
-            self.create_call_tables(batch)?;
-            Calls::insert(self.conn()?, &mut call)?;
-            self.announce_call(batch, CallChange::Made(Arc::new(call)));
+    /// Stores the calls of an entry that has succeeded, and ends those that it has canceled.
+    pub(super) fn store_calls(&mut self, batch: &mut Batch, outputs: Vec<CallOutput>) -> Result<(), MachineFault> {
+        for output in outputs {
+            match output {
+                CallOutput::Make(mut call) => {
+                    self.create_call_tables(batch)?;
+                    batch.state().calls.insert(self.conn()?, &mut call)?;
+                    self.announce_call(batch, CallChange::Made(Arc::from(call)));
+                }
+                CallOutput::Cancel(name) => self.cancel_named_calls(batch, &name)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the pending calls to which the module has given this name.
+    fn cancel_named_calls(&mut self, batch: &mut Batch, name: &str) -> Result<(), MachineFault> {
+        if !batch.state().calls.has_tables {
+            return Ok(());
+        }
+        if !batch.state().calls.has_name_index {
+            batch.calls_mut().create_name_index(self.conn()?)?;
+            self.database_mut()?.host_schema_changed();
+        }
+        for id in Calls::ids_with_name(self.conn()?, name)? {
+            self.cancel_call(batch, id, CANCELED_BY_MODULE_MESSAGE)?;
         }
         Ok(())
     }
@@ -162,8 +184,11 @@ impl Core {
             return Ok(outcome);
         }
         let reply = call.id.to_string();
-        let grown = Calls::set_next_part(self.conn()?, call, next_part)?;
-        batch.grow_data(grown);
+        // The handler may have canceled its own call.
+        if let Some(call) = batch.state().calls.read_without_body(self.conn()?, call.id)? {
+            let grown = Calls::set_next_part(self.conn()?, call, next_part)?;
+            batch.grow_data(grown);
+        }
         Ok(Ok(reply.into()))
     }
 
@@ -287,7 +312,7 @@ impl Core {
             match (state, amend.cancel) {
                 (CallState::Pending, true) => {
                     batch.calls_mut().adopt_origin(origin, &meta);
-                    self.cancel_call(batch, id)?;
+                    self.cancel_call(batch, id, CANCELED_MESSAGE)?;
                 }
                 // The leader sends these again when it hears the announcement below.
                 (CallState::Pending, false) => {}
@@ -306,13 +331,13 @@ impl Core {
 
     /// Ends a pending call with the failure "canceled". Its handler is told whether the call may have arrived
     /// nevertheless.
-    fn cancel_call(&mut self, batch: &mut Batch, id: u64) -> Result<(), MachineFault> {
+    fn cancel_call(&mut self, batch: &mut Batch, id: u64, message: &str) -> Result<(), MachineFault> {
         let conn = self.conn()?;
         let calls = &batch.state().calls;
         let Some(call) = calls.read_without_body(conn, id)? else { return Ok(()) };
         let route = stream_of(&call).map(|stream| Calls::route(conn, stream)).transpose()?;
         let may_have_arrived = route.is_none_or(|route| calls.may_have_arrived(id, route));
-        let error = CallError { code: CANCELED_CODE, message: CANCELED_MESSAGE.to_owned(), may_have_arrived };
+        let error = CallError { code: CANCELED_CODE, message: message.to_owned(), may_have_arrived };
         self.end_call(batch, UnhandledResult::failure(call, error))
     }
 
@@ -321,7 +346,7 @@ impl Core {
     pub(super) fn release_calls(&mut self, batch: &mut Batch, origin: u64) -> Result<Bytes, CallAbort> {
         self.create_call_tables(batch)?;
         let meta = *batch.meta();
-        batch.calls_mut().release(origin, &meta);
+        batch.calls_mut().release(self.conn()?, origin, &meta)?;
         self.announce_call(batch, CallChange::Released);
         Ok(changed_calls_reply(batch.state().calls.totals.pending))
     }

@@ -74,7 +74,13 @@ fn body_hash(body: &Body) -> CallHash {
         Body::RunSql(entry) => call_hash(&[b"sql", &entry.encode_to_vec()]),
         Body::InheritSettings(entry) => call_hash(&[b"inherit", &entry.encode_to_vec()]),
         Body::Rollback(rollback) => {
-            let unstamped = Rollback { engine: String::new(), limits_grow: false, compares: false, ..rollback.clone() };
+            let unstamped = Rollback {
+                engine: String::new(),
+                limits_grow: false,
+                compares: false,
+                holds_calls: false,
+                ..rollback.clone()
+            };
             call_hash(&[b"rollback", &unstamped.encode_to_vec()])
         }
         Body::Remove(remove) => call_hash(&[b"remove", &remove.encode_to_vec()]),
@@ -108,7 +114,7 @@ mod tests {
         };
         assert_eq!(activation(true, false), activation(false, false));
         assert_ne!(activation(true, false), activation(true, true));
-        let stamped = Rollback { limits_grow: true, compares: true, ..Rollback::default() };
+        let stamped = Rollback { limits_grow: true, compares: true, holds_calls: true, ..Rollback::default() };
         assert_eq!(body_hash(&Body::Rollback(stamped)), body_hash(&Body::Rollback(Rollback::default())));
     }
 }

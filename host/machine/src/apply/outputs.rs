@@ -8,7 +8,7 @@ use prost::Message as _;
 use rusqlite::Connection;
 use telegraft_ports::{CallAbort, Cause, MachineFault, cause::Limit};
 use telegraft_proto::{
-    internal::{SetEvents, StoredEvent, stored_event::Kind},
+    internal::{Command, SetEvents, StoredEvent, stored_event::Kind},
     v1::{OutgoingCall, RowChange, SqlValue, row_change, sql_value},
 };
 use telegraft_sqlite::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs, Value};
@@ -26,25 +26,33 @@ use crate::{
 #[derive(Default)]
 pub(super) struct EntryOutputs {
     pub events: Vec<StoredEvent>,
-    pub calls: Vec<OutgoingCall>,
+    pub calls: Vec<CallOutput>,
+}
+
+/// What an entry does with the module's calls. The order counts: a cancellation ends only the calls before it.
+pub(super) enum CallOutput {
+    Make(Box<OutgoingCall>),
+    /// Cancels the calls with this name.
+    Cancel(String),
 }
 
 impl Core {
     /// Takes the outputs of an entry that has succeeded so far. Stores its files and alarms within its savepoint, and
     /// returns its events and calls, which are stored after the savepoint. Rejects the entry if its alarms and calls do
-    /// not fit into the limits. `origin` is that of the entry's command.
-    pub(super) fn take_outputs(&mut self, batch: &mut Batch, origin: u64) -> Result<EntryOutputs, CallAbort> {
+    /// not fit into the limits.
+    pub(super) fn take_outputs(&mut self, batch: &mut Batch, command: &Command) -> Result<EntryOutputs, CallAbort> {
         let Some(Outputs { guest_outputs: of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs()
         else {
             return Ok(EntryOutputs::default());
         };
         self.store_files(batch, &of_guest)?;
         // Calls and files have tables of their own. All other outputs need the tables for events and alarms.
-        let has_own_table = |output: &Output| matches!(output, Output::Call { .. } | Output::File { .. });
+        let has_own_table =
+            |output: &Output| matches!(output, Output::Call { .. } | Output::CancelCall { .. } | Output::File { .. });
         if !(rows.is_empty() && unlisted.is_empty() && of_guest.iter().all(has_own_table)) {
             self.create_live_tables(batch)?;
         }
-        let mut outputs = self.store_alarms(batch, of_guest, origin)?;
+        let mut outputs = self.store_alarms(batch, of_guest, command)?;
         outputs.events.extend(row_change_events(self.conn()?, rows, &unlisted)?);
         Ok(outputs)
     }
@@ -71,7 +79,12 @@ impl Core {
 
     /// Sets and cancels the alarms among a guest's outputs, numbers its calls, and returns its events and calls.
     /// Rejects the entry if alarms and calls make the machine's data exceed its limit.
-    fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>, origin: u64) -> Result<EntryOutputs, CallAbort> {
+    fn store_alarms(
+        &self,
+        batch: &mut Batch,
+        outputs: Vec<Output>,
+        command: &Command,
+    ) -> Result<EntryOutputs, CallAbort> {
         let conn = self.conn()?;
         let mut events = Vec::new();
         let mut calls = Vec::new();
@@ -92,8 +105,11 @@ impl Core {
                 Output::CancelAlarm { name } => grown += batch.live_mut().remove_alarm(conn, &name)?,
                 Output::File { .. } => {}
                 Output::Call { encoded } => {
-                    grown += logical_bytes(calls.push_mut(batch.calls_mut().admit(encoded, origin, &meta)?))
+                    let call = batch.calls_mut().admit(encoded, command, &meta)?;
+                    grown += logical_bytes(&call);
+                    calls.push(CallOutput::Make(Box::new(call)));
                 }
+                Output::CancelCall { name } => calls.push(CallOutput::Cancel(name)),
             }
         }
         if grown > 0 {

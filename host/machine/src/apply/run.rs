@@ -230,7 +230,7 @@ impl SqliteMachine {
         let result = result.and_then(|reply| {
             let outcome = work.outcome_of_success(batch, reply)?;
             self.core.release_files(batch, body)?;
-            Ok((outcome, self.core.take_outputs(batch, command.origin).inspect_err(log_refused_outputs)?))
+            Ok((outcome, self.core.take_outputs(batch, command).inspect_err(log_refused_outputs)?))
         });
         match result {
             Ok((outcome, outputs)) => {

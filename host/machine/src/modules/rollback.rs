@@ -59,7 +59,7 @@ impl Core {
         let writes_since_activation = batch.meta().commands.saturating_sub(top.commands);
         let schema = catalog::schema_version(self.conn()?, &active.record.name)?;
         let (data, commands_lost) = if rollback.way() == Way::KeptState {
-            self.restore_kept_state(batch, &top, rollback.compares)?;
+            self.restore_kept_state(batch, &top, rollback)?;
             ("kept-state", writes_since_activation)
         } else if schema == Some(active.record.schema) {
             ("unchanged", 0)
@@ -149,12 +149,17 @@ impl Core {
 
     /// Restores the state kept at the newest activation: the guest's data, alarms, calls and files, the marks of
     /// imports, and all schema versions.
-    fn restore_kept_state(&mut self, batch: &mut Batch, top: &Activation, compares: bool) -> Result<(), CallAbort> {
+    fn restore_kept_state(
+        &mut self,
+        batch: &mut Batch,
+        top: &Activation,
+        rollback: &Rollback,
+    ) -> Result<(), CallAbort> {
         let opened = self.keeper().open(self.keeper().image(top.at)?)?;
         let database = self.database_mut()?;
         // This is called before the restore too, so that it has happened if the restore fails halfway.
         database.schema_replaced();
-        kept_states::restore_guest_data(database.host(), opened.path(), compares)?;
+        kept_states::restore_guest_data(database.host(), opened.path(), rollback.compares)?;
         database.record_duplicates()?;
         if !database.duplicated_indexes()?.is_empty() {
             // Such an index needs the same layout on all replicas, and one that was shrunk has another.
@@ -164,6 +169,10 @@ impl Core {
         database.schema_replaced();
         let kept = Database::open_reader(opened.path())?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
+        if rollback.holds_calls && batch.state().calls.has_ended_call_of(self.conn()?, kept.host())? {
+            batch.calls_mut().hold_after_rollback(self.conn()?)?;
+            self.database_mut()?.host_schema_changed();
+        }
         let received_bytes = batch.calls_mut().replace_calls(self.conn()?, kept.host())?;
         marks::restore_from_kept_state(self.conn()?, kept.host())?;
         receipts::restore_from_kept_state(self.conn()?, kept.host())?;

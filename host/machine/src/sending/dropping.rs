@@ -1,7 +1,7 @@
 //! Decides which machine a module's drop removes. Three rules keep it from a later machine of the same name:
 //!
-//! - The first attempt spares a machine that got its name after the write. This compares the clocks of two leaders, so
-//!   it can err both ways within their difference.
+//! - The first attempt spares a machine that got its name after the write. The write has the index of the directory
+//!   that its leader had applied, so a leader that lags can only spare too much.
 //! - Before it, the route in the sender's log names the machine's group, and no repetition takes another one.
 //! - A drop from a backup is not made at all: the original may have made it, and another cluster has other groups.
 
@@ -23,6 +23,10 @@ pub struct NameHolder {
     pub group: u64,
     /// When it got the name, in microseconds since the Unix epoch.
     pub named_us: u64,
+    /// The index of the directory at which it got the name; 0 if that was below feature level 14.
+    pub named_index: u64,
+    /// Whether a call of the drop's sender has created it. `named_us` is then the time of that call.
+    pub is_created_by_sender: bool,
 }
 
 /// What is done with a drop.
@@ -51,7 +55,7 @@ impl Shipment {
         let may_be_sent = self.is_inherited || (routed_group != 0 && first <= self.sent_through);
         let fail = |code: FailureCode, why: String| DropStep::End(self.reply_with(code.failure(why, may_be_sent)));
         let spare = |why: &str| fail(FailureCode::Aborted, format!("the machine {name} is not dropped: {why}"));
-        let is_newer = |holder: NameHolder| holder.named_us > self.first_call_time_us();
+        let is_newer = |holder: NameHolder| self.is_named_after_write(holder);
         match holder {
             Err((code, why)) => fail(code, why),
             _ if self.is_inherited => spare("the drop is from before a restore or a rollback of its sender"),
@@ -69,6 +73,18 @@ impl Shipment {
                 let generation = self.route.generation + 1;
                 DropStep::Route(SetRoute { stream: self.stream, generation, receiver, first, doubted_through: 0 })
             }
+        }
+    }
+
+    /// Whether a machine may have got its name after the write that asks for the drop.
+    fn is_named_after_write(&self, holder: NameHolder) -> bool {
+        let call = self.slots.first().and_then(|slot| slot.call.as_ref());
+        let directory_index = call.map_or(0, |call| call.directory_index);
+        // The times of one sender's calls follow their order. Below feature level 14, a write has only its time.
+        if holder.is_created_by_sender || directory_index == 0 {
+            holder.named_us > self.first_call_time_us()
+        } else {
+            holder.named_index > directory_index
         }
     }
 
@@ -113,13 +129,34 @@ mod tests {
 
     /// The step while the group 8 is the only one, and has had the name since `named_us`.
     fn step(shipment: &Shipment, named_us: Option<u64>) -> String {
-        match shipment.drop_step(Ok(named_us.map(|named_us| NameHolder { group: 8, named_us })), |group| group == 8) {
+        let holder = |named_us| NameHolder { group: 8, named_us, named_index: 0, is_created_by_sender: false };
+        step_with(shipment, named_us.map(holder))
+    }
+
+    fn step_with(shipment: &Shipment, holder: Option<NameHolder>) -> String {
+        match shipment.drop_step(Ok(holder), |group| group == 8) {
             DropStep::Route(route) => format!("route to {}", route.receiver),
             DropStep::Drop(group) => format!("drop {group}"),
             DropStep::End(reply) => match CallResult::decode(reply.results[0].clone()).unwrap().outcome {
                 Some(Outcome::Failure(error)) => format!("code {}, {}", error.code, error.may_have_arrived),
                 _ => "done".to_owned(),
             },
+        }
+    }
+
+    #[test]
+    fn the_directory_orders_a_drop_and_a_name_whatever_the_clocks_say() {
+        let call = OutgoingCall { time_us: 100, directory_index: 20, ..OutgoingCall::default() };
+        let shipment = Shipment { slots: vec![Slot { id: 1, index: 1, call: Some(call.into()) }], ..shipment(0, 0) };
+        for (case, named_us, named_index, is_created_by_sender, expected) in [
+            ("newer, by a slow clock", 50, 21, false, "code 10, false"),
+            ("older, by a fast clock", 150, 20, false, "route to 8"),
+            ("from before the upgrade", 150, 0, false, "route to 8"),
+            ("created by an earlier call", 100, 21, true, "route to 8"),
+            ("created by a later call", 101, 21, true, "code 10, false"),
+        ] {
+            let holder = NameHolder { group: 8, named_us, named_index, is_created_by_sender };
+            assert_eq!(step_with(&shipment, Some(holder)), expected, "{case}");
         }
     }
 

@@ -229,7 +229,7 @@ impl Requests {
         self.reschedule(&name, now_us);
     }
 
-    /// Forgets a call that is no longer pending. An attempt that is under way is not canceled.
+    /// Forgets a call that is no longer pending. The driver still reports the end of an attempt under way.
     pub fn remove(&mut self, id: u64, now_us: u64) {
         let Some(waiting) = self.calls.remove(&id) else { return };
         self.open_responses.close(id);

@@ -31,7 +31,8 @@ const STEP_BACK_MAX_US: u64 = 1_000_000;
 /// What a driver is to do. It may do many tasks at once, and must report the end of each.
 #[derive(Debug)]
 pub enum Task {
-    /// Make one attempt of an HTTP call with this destination, and report to [`Sender::finish_request`].
+    /// Make one attempt of an HTTP call with this destination, and report to [`Sender::finish_request`]. If the call
+    /// ends meanwhile, give the attempt up, and report it as postponed.
     Request(Slot, Arc<str>),
     /// Take the next [step](Shipment::step) with calls of a machine, and report to [`Sender::finish_shipment`].
     Ship(Shipment),

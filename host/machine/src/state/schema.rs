@@ -310,6 +310,32 @@ pub(crate) fn has_call_tables(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The index of the pending HTTP calls that have names.
+pub(crate) const CALL_NAMES_TABLE: &str = "
+CREATE TABLE _telegraft_call_names(
+    name TEXT NOT NULL,
+    id INTEGER NOT NULL,
+    PRIMARY KEY (name, id)
+) STRICT, WITHOUT ROWID;
+";
+
+/// Whether the database has the [`CALL_NAMES_TABLE`].
+pub(crate) fn has_call_names_table(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_call_names')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
+/// The table that has a row while a rollback holds the machine.
+pub(crate) const ROLLBACK_HOLD_TABLE: &str = "
+CREATE TABLE _telegraft_rollback_hold(id INTEGER PRIMARY KEY CHECK (id = 1)) STRICT;
+";
+
+/// Whether the database has the [`ROLLBACK_HOLD_TABLE`].
+pub(crate) fn has_rollback_hold_table(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_rollback_hold')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
 /// The tables for the machines with which calls are exchanged.
 pub(crate) const PEER_TABLES: &str = "
 CREATE TABLE _telegraft_senders(stream INTEGER PRIMARY KEY, origin INTEGER NOT NULL) STRICT;
@@ -627,6 +653,12 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_call_tables(conn)? {
         new.execute_batch(CALL_TABLES)?;
+    }
+    if has_call_names_table(conn)? {
+        new.execute_batch(CALL_NAMES_TABLE)?;
+    }
+    if has_rollback_hold_table(conn)? {
+        new.execute_batch(ROLLBACK_HOLD_TABLE)?;
     }
     if has_peer_tables(conn)? {
         new.execute_batch(PEER_TABLES)?;

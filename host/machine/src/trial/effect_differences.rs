@@ -220,7 +220,7 @@ fn kind_of(output: &Output) -> &'static str {
     match output {
         Output::Emit { .. } | Output::Follow { .. } | Output::Unfollow { .. } => "events",
         Output::SetAlarm { .. } | Output::CancelAlarm { .. } => "alarms",
-        Output::Call { .. } => "calls",
+        Output::Call { .. } | Output::CancelCall { .. } => "calls",
         Output::File { .. } => "files",
     }
 }
@@ -263,6 +263,7 @@ fn describe_output(output: &Output) -> String {
         Output::CancelAlarm { name } => format!("cancels the alarm {name}"),
         Output::File { id, is_attached: true } => format!("attaches the file {id}"),
         Output::File { id, is_attached: false } => format!("deletes the file {id}"),
+        Output::CancelCall { name } => format!("cancels the calls named {name}"),
         Output::Call { encoded } => {
             let call = OutgoingCall::decode(&encoded[..]).unwrap_or_default();
             let target = match &call.target {

@@ -8,7 +8,7 @@ use telegraft_modules::{KV, TELLER};
 use telegraft_ports::{Code, Digest, Machine as _, Outcome, Queries as _};
 use telegraft_proto::{
     internal::{
-        AmendCalls, Command, EndCalls, EndedCall, HandleResult, Limits, Rollback, command::Body, rollback::Way,
+        AmendCalls, Command, EndCalls, EndedCall, HandleResult, Limits, Release, Rollback, command::Body, rollback::Way,
     },
     teller::{Ended, Header, HttpCall, Results, ResultsRequest, Switches},
     v1::{CallResult, CallState, HttpResponse, ListedCall, call_result, outgoing_call::Target},
@@ -190,6 +190,27 @@ fn a_rollback_that_discards_writes_brings_back_their_calls_and_reuses_no_number(
     assert_eq!((rig.calls(), rig.data_bytes(), rig.reader.call_totals().pending), (calls, bytes, 1));
     rig.one(request(HttpCall::default())).unwrap();
     assert_eq!(rig.calls().pop().unwrap().call.unwrap().id, 2);
+}
+
+#[test]
+fn a_rollback_holds_the_machine_only_if_it_brings_back_a_call_that_has_ended() {
+    for (holds_calls, has_ended, is_held) in [(true, true, true), (true, false, false), (false, true, false)] {
+        let mut rig = Rig::teller(false);
+        rig.one(request(HttpCall { without_callback: true, ..HttpCall::default() })).unwrap();
+        rig.install(KV, false);
+        if has_ended {
+            rig.one(end(1)).unwrap();
+        }
+        let digest = Digest::of(TELLER).0.to_vec().into();
+        rig.one(Body::Rollback(Rollback { digest, way: Way::KeptState.into(), holds_calls, ..Rollback::default() }))
+            .unwrap();
+        assert_eq!(rig.reader.call_totals().is_held_by_rollback, is_held);
+        rig = rig.reopen();
+        assert_eq!(rig.reader.call_totals().is_held_by_rollback, is_held);
+        rig.one(Body::Release(Release {})).unwrap();
+        assert!(!rig.reader.call_totals().is_held_by_rollback);
+        assert!(!rig.reopen().reader.call_totals().is_held_by_rollback);
+    }
 }
 
 #[test]

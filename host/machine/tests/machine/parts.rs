@@ -165,6 +165,60 @@ fn a_cancellation_or_a_failing_handler_ends_the_call_and_its_attempt_and_frees_i
     assert_eq!(data_bytes, [rig.reader.limits().unwrap().data_bytes; 2]);
 }
 
+fn ask(id: &str) -> Body {
+    let question = Question { id: id.to_owned(), url: "https://llm.example".to_owned(), ..Question::default() };
+    call(scribe::ASK, question.encode_to_vec())
+}
+
+fn stop(id: &str) -> Body {
+    call(scribe::STOP, Key { id: id.to_owned() }.encode_to_vec())
+}
+
+#[test]
+fn a_handler_that_cancels_its_call_keeps_its_part_and_gets_one_result() {
+    let data_bytes = [false, true].map(|is_by_handler| {
+        let mut rig = rig_with_question();
+        let mut leader = Leader::new(&mut rig, NOW_US);
+        let last_event = if is_by_handler { "[DONE]" } else { "[MORE]" };
+        let parts = stream(&mut leader, &["a", last_event, "late"], NOW_US);
+        let end = finish(&mut leader, 200, NOW_US);
+        apply(&mut rig, &parts[..2]);
+        if !is_by_handler {
+            apply(&mut rig, &[stop("")]);
+        }
+        apply(&mut rig, &[&parts[..], &end[..], &vec![Body::HandleResult(HandleResult {}); 2]].concat());
+        let text = format!("a{last_event}");
+        assert_eq!(answer(&rig), Answer { text, parts: 3, results: 1, code: 1, ..Answer::default() });
+        rig.reader.limits().unwrap().data_bytes
+    });
+    assert_eq!(data_bytes[0], data_bytes[1]);
+}
+
+#[test]
+fn a_name_finds_its_call_after_a_restart_and_a_rollback() {
+    let digests = [false, true].map(|reopens| {
+        let mut rig = Rig::empty();
+        rig.install(scribe::MODULE, false);
+        // The first cancellation creates the index of names, with `a` and `b`.
+        apply(&mut rig, &[stop("a"), ask("a"), ask("b"), stop("unknown"), ask("c")]);
+        assert_eq!(rig.reader.call_totals().pending, 3);
+        rig = if reopens { rig.reopen() } else { rig };
+        apply(&mut rig, &[stop("a"), stop("a"), stop("c")]);
+        assert_eq!((rig.reader.call_totals().pending, rig.reader.call_totals().results), (1, 2));
+
+        rig.install(KV, false);
+        rig.one(Body::AmendCalls(AmendCalls { id: 2, cancel: true, ..AmendCalls::default() })).unwrap();
+        let digest = Digest::of(scribe::MODULE).0.to_vec().into();
+        rig.one(Body::Rollback(Rollback { digest, way: Way::KeptState.into(), ..Rollback::default() })).unwrap();
+        assert_eq!(rig.reader.call_totals().pending, 1);
+        apply(&mut rig, &[stop("b")]);
+        assert_eq!(rig.reader.call_totals().pending, 0);
+        rig.one(stop(&"x".repeat(256))).unwrap_err();
+        (rig.digest(), rig.reader.effect_digest())
+    });
+    assert_eq!(digests[0], digests[1]);
+}
+
 #[test]
 fn a_rollback_that_discards_writes_brings_back_the_call_and_voids_its_parts() {
     let mut rig = rig_with_question();

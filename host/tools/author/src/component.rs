@@ -16,8 +16,20 @@ use crate::BuildError;
 const VERSIONS: [&str; 2] = ["0.2.0", "0.1.0"];
 
 /// The interfaces that a module may import.
-const IMPORTABLE_INTERFACES: [&str; 11] =
-    ["alarms", "calls", "continuity", "events", "files", "log", "replies", "settings", "store", "tokens", "types"];
+const IMPORTABLE_INTERFACES: [&str; 12] = [
+    "alarms",
+    "calls",
+    "cancellation",
+    "continuity",
+    "events",
+    "files",
+    "log",
+    "replies",
+    "settings",
+    "store",
+    "tokens",
+    "types",
+];
 
 /// The full name of an interface in a version of the contract.
 fn interface(name: &str, version: &str) -> String {
@@ -25,13 +37,15 @@ fn interface(name: &str, version: &str) -> String {
 }
 
 /// The worlds of the contract. The first is the usual one.
-pub(crate) const WORLDS: [&str; 6] = [
+pub(crate) const WORLDS: [&str; 8] = [
     "state-machine",
     "reversible-state-machine",
     "state-machine-with-files",
     "reversible-state-machine-with-files",
     "full-state-machine",
     "reversible-full-state-machine",
+    "state-machine-with-cancellation",
+    "reversible-state-machine-with-cancellation",
 ];
 
 /// The world of a module without files. `is_reversible` says whether the module can migrate its data back.

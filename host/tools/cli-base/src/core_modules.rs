@@ -110,7 +110,8 @@ pub(crate) fn make_component(mut module: Vec<u8>) -> Result<Vec<u8>> {
 /// Adds the world that has all imports. The component still imports only what the module calls, so it needs no higher
 /// feature level than that.
 fn embed_world(module: &mut Vec<u8>, is_reversible: bool) -> Result<()> {
-    let name = if is_reversible { "reversible-full-state-machine" } else { "full-state-machine" };
+    let name =
+        if is_reversible { "reversible-state-machine-with-cancellation" } else { "state-machine-with-cancellation" };
     let mut resolve = Resolve::default();
     let package = resolve.push_str("machine.wit", CONTRACT)?;
     let world = resolve.select_world(&[package], Some(name))?;

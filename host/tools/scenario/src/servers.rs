@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
-use telegraft_machine::{IDEMPOTENCY_KEY, PARTS_HEADER, wants_parts};
+use telegraft_machine::{IDEMPOTENCY_KEY, UNSENT_HEADERS, wants_parts};
 use telegraft_proto::v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingRequest};
 use telegraft_sim::judge::{Violation, violation};
 
@@ -172,7 +172,7 @@ impl SentRequest {
         let own_key = request.headers.iter().find(|header| header.name == IDEMPOTENCY_KEY);
         let key = own_key.map_or(&request.idempotency_key, |header| &header.value).clone();
         let mut headers = Map::new();
-        for header in request.headers.iter().filter(|header| header.name != PARTS_HEADER) {
+        for header in request.headers.iter().filter(|header| !UNSENT_HEADERS.contains(&header.name.as_str())) {
             let secret = if header.secret.is_empty() { String::new() } else { format!("<{}>", header.secret) };
             let before = headers.get(&header.name).and_then(Value::as_str).map(|before| format!("{before}, "));
             let value = format!("{}{}{secret}", before.unwrap_or_default(), header.value);

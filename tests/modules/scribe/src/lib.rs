@@ -42,11 +42,16 @@ impl Scribe for ScribeModule {
         }
         let retry =
             Retry { first_pause: Duration::from_millis(100), pause_max: Duration::from_secs(1), ..Retry::default() };
-        let mut request = HttpRequest::post(url).with_body(id.as_str()).with_retry(retry);
+        let mut request = HttpRequest::post(url).with_name(call_name(&id)).with_body(id.as_str()).with_retry(retry);
         if !secret.is_empty() {
             request = request.with_secret_header("authorization", "", secret);
         }
         cx.http_in_parts(&request, &Self::ANSWERED, &Key { id });
+        Ok(Done {})
+    }
+
+    fn stop(cx: &Command<'_>, key: Key) -> Result<Done, Failure> {
+        cx.cancel_call(&call_name(&key.id));
         Ok(Done {})
     }
 
@@ -56,6 +61,11 @@ impl Scribe for ScribeModule {
         let (text, parts, interruptions, results, late_parts, status, code) = row.unwrap_or_default();
         Ok(Answer { text, parts, interruptions, results, late_parts, status, code })
     }
+}
+
+/// An id may be empty, and a name may not.
+fn call_name(id: &str) -> String {
+    format!("#{id}")
 }
 
 fn answered(cx: &Command<'_>, key: Key, part: Result<HttpPart, CallError>) -> Result<(), Failure> {
@@ -74,6 +84,9 @@ fn answered(cx: &Command<'_>, key: Key, part: Result<HttpPart, CallError>) -> Re
     let text: String = part.events().into_iter().map(|event| event.data).collect();
     if text == "fail" {
         return Err(Failure::internal("the server has asked for a failure"));
+    }
+    if text.ends_with("[DONE]") {
+        cx.cancel_call(&call_name(&key.id));
     }
     let append = "UPDATE answers SET text = iif(?2, '', text) || ?3 WHERE id = ?1";
     cx.execute(append, params![key.id, part.is_first, text])?;

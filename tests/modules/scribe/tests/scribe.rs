@@ -1,5 +1,7 @@
 //! Tests the module natively, and with it the parts of the library and of its test machine.
 
+use std::time::Duration;
+
 use guest_scribe::{
     ScribeModule,
     proto::{Answer, Key, Question, Scribe as _},
@@ -38,6 +40,26 @@ fn a_handler_gets_the_parts_of_one_attempt_and_then_the_rest_with_the_response()
         Answer { text, parts: 5, interruptions: 1, results: 1, status: 200, ..Answer::default() }
     );
     assert!(machine.respond_in_part(CALL, "data: d\n\n").is_err());
+    Ok(())
+}
+
+#[test]
+fn a_handler_or_a_write_cancels_only_the_call_with_the_name() -> Result<(), Failure> {
+    for is_stopped in [false, true] {
+        let mut machine = machine_with_question()?;
+        let other = Question { id: "other".to_owned(), url: "https://llm.example".to_owned(), ..Question::default() };
+        machine.command(|cx| ScribeModule::ask(cx, other))?;
+        if is_stopped {
+            machine.command(|cx| ScribeModule::stop(cx, Key::default()))?;
+        } else {
+            machine.respond_in_part(CALL, "data: [DONE]\n\n")?;
+        }
+        assert!(machine.respond_in_part(CALL, "data: late\n\n").is_err());
+        machine.advance(Duration::ZERO);
+        let Answer { results, code, .. } = answer(&machine)?;
+        assert_eq!((results, code), (1, Code::Cancelled as u32));
+        assert_eq!(machine.calls().iter().map(|call| call.id).collect::<Vec<_>>(), [CALL + 1]);
+    }
     Ok(())
 }
 

@@ -2,20 +2,25 @@
 //!
 //! Each event names its request and its place, and one echoes the secret. So an answer shows whether parts were mixed,
 //! repeated, lost or reordered.
+//!
+//! The module cancels some calls: the client stops them, or the server lingers after its last event.
 
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeSet,
     fs,
+    time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
-use telegraft_client::Client;
+use anyhow::{Context as _, Result, bail, ensure};
+use telegraft_client::{Client, Code};
 use telegraft_fixtures::scribe::{self, Answer, Key, Question};
 use telegraft_tests::tellers::Request;
 use tokio::{
-    io::{AsyncWriteExt as _, BufReader},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     net::{TcpListener, TcpStream},
     task::JoinSet,
+    time::timeout,
 };
 
 use super::{clients::connect, episode::Episode, hosts::ADMIN_TOKEN, operator::Operator};
@@ -27,6 +32,12 @@ const SECRET_NAME: &str = "llm";
 const SECRET: &str = "key-of-the-scribe";
 /// Number of numbered events in a response.
 const EVENTS: usize = 20;
+/// The server that sends a last event, and then keeps the connection open.
+const LINGERING_ADDRESS: &str = "127.0.2.24:81";
+/// How often that server may be asked.
+const LINGERING_ATTEMPTS_MAX: usize = 4;
+/// The time in which a host must close the connection of a canceled call. A request's own timeout is longer.
+const CLOSING_TIME_MAX: Duration = Duration::from_secs(15);
 
 pub async fn create(operator: &Operator) -> Result<()> {
     fs::write("scribe.wasm", scribe::MODULE)?;
@@ -38,12 +49,14 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     create(operator).await?;
     fs::write("scribe.secret", SECRET)?;
     operator.insist(&format!("destination allow http://{ADDRESS} --machine {MACHINE}")).await?;
+    operator.insist(&format!("destination allow http://{LINGERING_ADDRESS} --machine {MACHINE}")).await?;
     let scope = format!("--destination http://{ADDRESS} --machine {MACHINE}");
     operator.insist(&format!("secret set {SECRET_NAME} {scope} --file scribe.secret")).await?;
     let answers = Answers {
         episode,
         client: connect(episode.stage, &episode.hosts.members(), ADMIN_TOKEN)?.machine(MACHINE),
         questions: RefCell::default(),
+        stopped: RefCell::default(),
         has_fault_ended: Cell::new(false),
     };
     let listener = TcpListener::bind(ADDRESS).await?;
@@ -53,6 +66,7 @@ pub async fn play(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
         result = Box::pin(answers.ask_and_read()) => result?,
         result = Box::pin(answers.endure_fault()) => result?,
     }
+    Box::pin(answers.leave_lingering_server()).await?;
     operator.until_gone(MACHINE, &format!("machine drop {MACHINE} --yes")).await
 }
 
@@ -70,11 +84,11 @@ fn whole_text(text: &str) -> Result<String> {
     Ok(events_of(request_number, "[secret]").concat())
 }
 
-/// What must hold for an answer at any time.
-fn check_answer(answer: &Answer) -> Result<()> {
+/// What must hold for an answer at any time. `is_stopped` says whether the client has asked to stop it.
+fn check_answer(answer: &Answer, is_stopped: bool) -> Result<()> {
     ensure!(answer.results <= 1 && answer.late_parts == 0, "a handler has run after its result: {answer:?}");
     ensure!(!answer.text.contains(SECRET), "a secret has reached a module: {answer:?}");
-    if answer.results == 1 {
+    if answer.results == 1 && !(is_stopped && answer.code == Code::Cancelled as u32) {
         let is_whole = answer.status == 200 && answer.text == whole_text(&answer.text)?;
         ensure!(is_whole, "a finished answer is not one whole response: {answer:?}");
     } else if !answer.text.is_empty() {
@@ -97,7 +111,7 @@ async fn respond(socket: TcpStream, request_number: u32, mut rng: fastrand::Rng)
     let sent_bytes = if rng.u8(..4) == 0 { rng.usize(..body.len()) } else { body.len() };
     for chunk in body.as_bytes()[..sent_bytes].chunks(rng.usize(5..40)) {
         socket.write_all(chunk).await?;
-        tokio::time::sleep(std::time::Duration::from_millis(rng.u64(..150))).await;
+        tokio::time::sleep(Duration::from_millis(rng.u64(..150))).await;
     }
     Ok(())
 }
@@ -107,6 +121,8 @@ struct Answers<'a> {
     client: Client,
     /// The ids of the questions that the machine has acknowledged.
     questions: RefCell<Vec<String>>,
+    /// The ids of the questions that the client has asked to stop.
+    stopped: RefCell<BTreeSet<String>>,
     has_fault_ended: Cell<bool>,
 }
 
@@ -126,6 +142,57 @@ impl Answers<'_> {
         Ok(self.client.read(scribe::GET, &Key { id: id.to_owned() }).await?)
     }
 
+    fn check(&self, id: &str, answer: &Answer) -> Result<()> {
+        check_answer(answer, self.stopped.borrow().contains(id))
+    }
+
+    /// Stops an answer. Once the machine has acknowledged that, the text must stay as it is.
+    async fn stop(&self, id: &str) -> Result<()> {
+        self.stopped.borrow_mut().insert(id.to_owned());
+        if self.client.write::<()>(scribe::STOP, &Key { id: id.to_owned() }).await.is_err() {
+            return Ok(());
+        }
+        let Ok(before) = self.read(id).await else { return Ok(()) };
+        self.episode.stage.pause(200..600).await;
+        if let Ok(after) = self.read(id).await {
+            ensure!(after.text == before.text, "a stopped answer has changed from {before:?} to {after:?}");
+        }
+        Ok(())
+    }
+
+    /// Asks a server that keeps its connection open after the last event, on which the handler cancels the call.
+    async fn leave_lingering_server(&self) -> Result<()> {
+        const ID: &str = "lingering";
+        const RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\ndata: [DONE]\n\n";
+        let stage = self.episode.stage;
+        let listener = TcpListener::bind(LINGERING_ADDRESS).await?;
+        let linger = async || {
+            let mut socket = BufReader::new(listener.accept().await?.0);
+            // A failure means that the host has closed the connection.
+            if Request::read(&mut socket).await.is_ok() && socket.write_all(RESPONSE).await.is_ok() {
+                let closed = timeout(CLOSING_TIME_MAX, socket.read_to_end(&mut Vec::new())).await.is_ok();
+                ensure!(closed, "the connection of a canceled call stays open");
+            }
+            anyhow::Ok(())
+        };
+        let question =
+            Question { id: ID.to_owned(), url: format!("http://{LINGERING_ADDRESS}"), ..Question::default() };
+        let ask = async || Ok(self.client.write::<()>(scribe::ASK, &question).await?);
+        stage.until("the scribe takes no question", ask).await?;
+        // A new leader may send the request again.
+        for _ in 0..LINGERING_ATTEMPTS_MAX {
+            timeout(2 * CLOSING_TIME_MAX, linger()).await.unwrap_or(Ok(()))?;
+            stage.pause(1_000..2_000).await;
+            let answer = stage.until("the scribe answers no read", async || self.read(ID).await).await?;
+            if answer.results > 0 {
+                let is_kept = answer.code == Code::Cancelled as u32 && answer.text == "[DONE]";
+                ensure!(is_kept, "a handler has not kept its finished answer: {answer:?}");
+                return Ok(());
+            }
+        }
+        bail!("a call that its handler cancels does not end")
+    }
+
     /// Asks until the fault has ended, and reads the newest answers. Runs until a check fails.
     async fn ask_and_read(&self) -> Result<()> {
         let stage = self.episode.stage;
@@ -135,12 +202,17 @@ impl Answers<'_> {
             let id = question_number.to_string();
             let question = Question { id, url: format!("http://{ADDRESS}/chat"), secret: SECRET_NAME.to_owned() };
             if !self.has_fault_ended.get() && self.client.write::<()>(scribe::ASK, &question).await.is_ok() {
-                self.questions.borrow_mut().push(question.id);
+                self.questions.borrow_mut().push(question.id.clone());
+                if stage.one_in(3) {
+                    stage.pause(0..1_000).await;
+                    self.stop(&question.id).await?;
+                }
             }
             for number in question_number.saturating_sub(3)..=question_number {
                 stage.pause(100..500).await;
-                if let Ok(answer) = self.read(&number.to_string()).await {
-                    check_answer(&answer)?;
+                let id = number.to_string();
+                if let Ok(answer) = self.read(&id).await {
+                    self.check(&id, &answer)?;
                 }
             }
         }
@@ -160,7 +232,10 @@ impl Answers<'_> {
                 Ok(answer)
             };
             let answer = stage.until("an answer does not end", has_ended).await?;
-            check_answer(&answer)?;
+            self.check(id, &answer)?;
+            if answer.code == Code::Cancelled as u32 {
+                stage.occurs(Feature::StoppedAnswer);
+            }
             if answer.interruptions > 0 {
                 stage.occurs(Feature::InterruptedAnswer);
             }

@@ -33,7 +33,7 @@ pub async fn evict(episode: &Episode<'_>, operator: &Operator) -> Result<()> {
     eviction.create(LANDLORD, &format!("machine create {LANDLORD}")).await?;
     operator.insist(&format!("module activate teller.wasm --machine {LANDLORD}")).await?;
     let flat = eviction.create_flat().await?;
-    // Two leaders' clocks order a creation and the first attempt of a drop. A repetition does not depend on them.
+    // A drop spares a machine of which the sender's leader had not heard at the write.
     sleep(SKEW).await;
     if episode.stage.one_in(3) {
         eviction.by_copies(flat).await?;
@@ -64,7 +64,7 @@ impl Eviction<'_> {
         if is_asked || has_successor {
             let code = self.result(LANDLORD).await?;
             let now = self.flat().await?;
-            // By a wrong clock, the successor looks older than the write, and then a repetition is in doubt.
+            // Below feature level 14, a wrong clock makes the successor look older, and a repetition is in doubt.
             let is_doubted = code == Code::Aborted as u32 && now.is_some();
             ensure!(
                 (code == Code::Ok as u32 || is_doubted) && now != Some(flat),
@@ -87,7 +87,6 @@ impl Eviction<'_> {
         self.release(SECOND_COPY).await?;
         ensure!(self.flat().await? == Some(flat), "a held or restored machine has dropped another");
         operator.until_gone(FLAT, &format!("machine drop {FLAT} --yes")).await?;
-        sleep(SKEW).await;
         let successor = self.create_flat().await?;
         self.release(COPY).await?;
         ensure!(self.flat().await? == Some(successor), "a late drop has removed a newer machine");

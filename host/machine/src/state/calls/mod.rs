@@ -8,8 +8,10 @@
 //! | file | owns |
 //! |---|---|
 //! | `pending` | the module's calls without a result, their keys and their streams |
+//! | `names` | the names by which the module cancels calls |
 //! | `parts` | which part of a response a handler may get next |
 //! | `results` | the results that their handlers have not taken yet |
+//! | `rollback_hold` | the hold after a rollback that has made ended calls pending again |
 //! | `routes` | to which machine each stream is sent |
 //! | `inbox` | the streams of other machines, and the outcomes that are kept for them |
 //! | `peers` | which machines send these streams, and which have answered its own |
@@ -21,10 +23,12 @@
 pub(crate) mod inbox;
 pub(crate) mod ledger;
 pub(crate) mod list;
+pub(crate) mod names;
 pub(crate) mod parts;
 pub(crate) mod peers;
 pub(crate) mod pending;
 pub(crate) mod results;
+mod rollback_hold;
 pub(crate) mod routes;
 
 use prost::Message;
@@ -33,7 +37,7 @@ use telegraft_ports::MachineFault;
 
 use super::{
     attempts::PARKED,
-    schema::{CALL_TABLES, Meta, has_call_tables, has_peer_tables, host_sql},
+    schema::{CALL_TABLES, Meta, has_call_names_table, has_call_tables, has_peer_tables, host_sql},
 };
 
 /// Maximum number of a machine's calls that are pending, or whose results wait. Its leader keeps a few hundred bytes
@@ -60,6 +64,8 @@ pub struct CallTotals {
     pub first_origin: u64,
     /// The origin of the newest release, or the mark of a restore after it, or 0.
     pub released_origin: u64,
+    /// Whether a rollback has made ended calls pending again, and no release has followed.
+    pub is_held_by_rollback: bool,
 }
 
 /// The totals and the origins of a machine's calls.
@@ -67,6 +73,7 @@ pub struct CallTotals {
 pub(crate) struct Calls {
     pub has_tables: bool,
     pub has_peer_tables: bool,
+    pub has_name_index: bool,
     pub totals: CallTotals,
     /// The number of the newest call, or 0.
     last_id: u64,
@@ -99,6 +106,8 @@ impl Calls {
             let oldest_us = oldest_us(conn)?;
             let next_us = next_us(conn)?;
             let has_peer_tables = has_peer_tables(conn)?;
+            let has_name_index = has_call_names_table(conn)?;
+            let is_held_by_rollback = rollback_hold::is_held(conn)?;
             conn.prepare_cached("SELECT * FROM _telegraft_outbox")?.query_row([], |row| {
                 let at = |column| u64_at(row, column);
                 let first_origin = at(3)?;
@@ -109,7 +118,17 @@ impl Calls {
                 Ok(Self {
                     has_tables: true,
                     has_peer_tables,
-                    totals: CallTotals { pending, oldest_us, results, parked, next_us, first_origin, released_origin },
+                    has_name_index,
+                    totals: CallTotals {
+                        pending,
+                        oldest_us,
+                        results,
+                        parked,
+                        next_us,
+                        first_origin,
+                        released_origin,
+                        is_held_by_rollback,
+                    },
                     last_id: at(1)?,
                     origin: at(2)?,
                     seed: at(5)?,
@@ -160,9 +179,10 @@ impl Calls {
     }
 
     /// Lets the machine send while it has the origin of the open entry.
-    pub(crate) fn release(&mut self, origin: u64, meta: &Meta) {
+    pub(crate) fn release(&mut self, conn: &Connection, origin: u64, meta: &Meta) -> Result<(), MachineFault> {
         self.adopt_origin(origin, meta);
         self.totals.released_origin = origin;
+        self.end_rollback_hold(conn)
     }
 
     /// For a rollback, replaces the module's pending calls and their results by those of the database `kept`. Numbers,
@@ -174,8 +194,8 @@ impl Calls {
             return Ok(0);
         }
         let before = Self::read(kept)?;
-        let CallTotals { first_origin, released_origin, .. } = self.totals;
-        self.totals = CallTotals { first_origin, released_origin, ..before.totals };
+        let CallTotals { first_origin, released_origin, is_held_by_rollback, .. } = self.totals;
+        self.totals = CallTotals { first_origin, released_origin, is_held_by_rollback, ..before.totals };
         self.inherited_through = self.last_id;
         for (table, columns) in [("_telegraft_calls", 6), ("_telegraft_results", 7)] {
             host_sql("calls", || {
@@ -183,6 +203,7 @@ impl Calls {
                 if before.has_tables { copy_rows(kept, conn, table, columns) } else { Ok(()) }
             })?;
         }
+        self.rebuild_name_index(conn)?;
         Ok(self.reply_bytes.cast_signed() - before.reply_bytes.cast_signed())
     }
 }

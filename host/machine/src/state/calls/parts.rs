@@ -10,7 +10,7 @@ use telegraft_proto::v1::{OutgoingCall, ResponsePosition, outgoing_call::Target}
 use super::Calls;
 
 /// The header by which a module asks for the response in parts. It is not sent.
-pub const PARTS_HEADER: &str = "telegraft-parts";
+pub(super) const PARTS_HEADER: &str = "telegraft-parts";
 
 /// Whether the handler of this call takes the response in parts.
 #[must_use]

@@ -5,7 +5,10 @@ use std::mem;
 use prost::Message as _;
 use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::{CallAbort, Cause, MachineFault, cause::BadOutgoing};
-use telegraft_proto::v1::{OutgoingCall, outgoing_call::Target};
+use telegraft_proto::{
+    internal::Command,
+    v1::{OutgoingCall, outgoing_call::Target},
+};
 
 use super::{CALLS_MAX, Calls, ROW_BYTES, derive_bits, hash_128, message_at, oldest_us};
 use crate::state::schema::{Meta, host_sql};
@@ -55,19 +58,27 @@ impl Calls {
     /// Decodes a call that the module has made in the open entry, counts it as pending, and gives it its number and
     /// either an idempotency key (HTTP) or a stream (another machine). Rejects the entry if there are too many calls.
     /// The call must be [inserted](Self::insert) if the entry succeeds.
-    pub(crate) fn admit(&mut self, encoded: Vec<u8>, origin: u64, meta: &Meta) -> Result<OutgoingCall, CallAbort> {
+    pub(crate) fn admit(
+        &mut self,
+        encoded: Vec<u8>,
+        command: &Command,
+        meta: &Meta,
+    ) -> Result<OutgoingCall, CallAbort> {
         if self.totals.pending + self.totals.results >= CALLS_MAX {
             return Err(Cause::BadOutgoing(BadOutgoing::TooManyPending { max: CALLS_MAX }).into());
         }
         let mut call = OutgoingCall::decode(bytes::Bytes::from(encoded))
             .map_err(|e| MachineFault::new("a module's call cannot be decoded").caused_by(e))?;
-        self.adopt_origin(origin, meta);
+        self.adopt_origin(command.origin, meta);
         self.last_id += 1;
         self.totals.pending += 1;
         self.totals.oldest_us.get_or_insert(meta.time_us);
         call.id = self.last_id;
         call.index = meta.applied;
         call.time_us = meta.time_us;
+        if is_drop(&call) {
+            call.directory_index = command.directory_index;
+        }
         match &mut call.target {
             Some(Target::Request(request)) if request.headers.iter().all(|header| header.name != IDEMPOTENCY_KEY) => {
                 request.idempotency_key = format_as_uuid(derive_bits("telegraft key of a call", meta, call.id));
@@ -82,12 +93,13 @@ impl Calls {
     }
 
     /// Stores a call that was admitted.
-    pub(crate) fn insert(conn: &Connection, call: &mut OutgoingCall) -> Result<(), MachineFault> {
+    pub(crate) fn insert(&self, conn: &Connection, call: &mut OutgoingCall) -> Result<(), MachineFault> {
         let body = mem::take(&mut call.body);
         let [id, time_us, stream] = [call.id, call.time_us, stream_of(call).unwrap_or(0)].map(u64::cast_signed);
         host_sql("calls", || {
             let mut insert = conn.prepare_cached("INSERT INTO _telegraft_calls VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?;
-            insert.execute(params![id, time_us, stream, call.destination(), call.encode_to_vec(), &*body])
+            insert.execute(params![id, time_us, stream, call.destination(), call.encode_to_vec(), &*body])?;
+            self.index_name(conn, call)
         })?;
         call.body = body;
         Ok(())
@@ -150,6 +162,7 @@ impl Calls {
         self.totals.pending = self.totals.pending.saturating_sub(1);
         host_sql("calls", || {
             conn.prepare_cached("DELETE FROM _telegraft_calls WHERE id = ?1")?.execute([call.id.cast_signed()])?;
+            self.forget_name(conn, call)?;
             if self.totals.oldest_us == Some(call.time_us) {
                 self.totals.oldest_us = oldest_us(conn)?;
             }

@@ -110,5 +110,5 @@ async fn create(
             .with_metadata(INDEX_KEY, 0));
     }
     let first = Call { method: call.method.clone(), payload: call.payload.clone() };
-    machines.first_writes.create_by_write(who, &call.machine, &first, 0, deadline).await
+    machines.first_writes.create_by_write(who, &call.machine, &first, None, deadline).await
 }

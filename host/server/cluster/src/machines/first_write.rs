@@ -125,7 +125,7 @@ impl FirstWrites {
     }
 
     /// Creates a machine for a permitted caller's `call`, unless it exists by now. Returns when this host knows of it.
-    /// `asked_us` is the time at which a machine has made the call, and 0 for a client.
+    /// `sender` is `None` for a client.
     ///
     /// # Errors
     ///
@@ -135,7 +135,7 @@ impl FirstWrites {
         who: &Who,
         name: &str,
         call: &Call,
-        asked_us: u64,
+        sender: Option<CallSender>,
         deadline: Instant,
     ) -> Result<MachineRecord, Refusal> {
         let host = &self.directory.host;
@@ -146,12 +146,15 @@ impl FirstWrites {
             // Writes beyond the quota, or to a name that a restore awaits, must not fill the directory's log.
             directory.check_first_write(name).map_err(|rejection| refusal_for_writer(Refusal::rejected(rejection)))?;
         }
-        let asked_us = if directory.supports(ClusterFeature::MachineDrops) { asked_us } else { 0 };
+        let sender = sender.unwrap_or_default();
+        let asked_us = if directory.supports(ClusterFeature::MachineDrops) { sender.time_us } else { 0 };
+        let asked_by = if directory.supports(ClusterFeature::OrderedDrops) { sender.group } else { 0 };
         let create = CreateMachine {
             name: name.to_owned(),
             down: host.hosts_to_avoid(),
             by_write: true,
             asked_us,
+            asked_by,
             ..CreateMachine::default()
         };
         // An open host does not note where anonymous writes come from, and an empty actor would stand for a host.
@@ -171,6 +174,15 @@ impl FirstWrites {
         }
         Ok(created)
     }
+}
+
+/// The machine whose outgoing call is a first write.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallSender {
+    /// Its group.
+    pub group: u64,
+    /// The time of the write that has made the call, in microseconds since the Unix epoch.
+    pub time_us: u64,
 }
 
 /// Translates a refusal by the directory for the client whose write was to create a machine. Leaves out the directory's

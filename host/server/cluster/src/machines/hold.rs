@@ -2,6 +2,8 @@
 //! cluster has created, is *held*: it serves clients, and sends nothing until an operator releases it. A release is an
 //! entry in the machine's log that names its origin, so it does not count for the next copy.
 //!
+//! A rollback that makes ended calls pending again holds the calls of its machine too, until the next release.
+//!
 //! A machine that was *held before* it was saved, or before its cluster was recovered, may be a clone of one that runs.
 //! So a restore leaves a *mark* where a release leaves the origin, and every later copy of the state has it:
 //!
@@ -82,6 +84,9 @@ impl Hold {
 
     /// Whether an activity waits for a release, in a machine whose calls have these totals.
     pub fn holds_back(&self, activity: Activity<'_>, totals: &CallTotals) -> bool {
+        if totals.is_held_by_rollback && matches!(activity, Activity::Calls) {
+            return true;
+        }
         // Below feature level 11, the directory has marked no copies. Those of that time keep sending what they have
         // sent so far.
         let is_earlier_copy = self.is_restored || ![0, self.origin].contains(&totals.first_origin);

@@ -26,19 +26,23 @@ pub struct Backlog {
     pub lacks_room: bool,
     /// Whether its hold is worth a note even without pending calls.
     is_marked: bool,
+    /// Whether a rollback is the reason for its hold.
+    is_held_by_rollback: bool,
 }
 
 impl Backlog {
     /// The calls of a machine now. Cheap.
     pub fn of_machine(machine: &Machine) -> Self {
         let calls = machine.call_summary();
+        let is_held_by_rollback = machine.reader.call_totals().is_held_by_rollback;
         let now_us = machine.host.clock.now_us();
         let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
         Self {
             calls,
             oldest_age: waited,
             lacks_room: machine.reader.lacks_room_for_results(),
-            is_marked: machine.hold.is_marked(),
+            is_marked: machine.hold.is_marked() || is_held_by_rollback,
+            is_held_by_rollback,
         }
     }
 
@@ -61,7 +65,7 @@ impl Backlog {
             problems.add(self.waiting_condition(name()));
         } else if self.calls.held && self.is_marked {
             let name = name();
-            let message = release_advice(&name);
+            let message = self.release_advice(&name);
             problems.add(Condition::new(&MACHINE_HELD, Subject::Machine(name), message));
         }
     }
@@ -80,7 +84,7 @@ impl Backlog {
     fn waiting_condition(&self, name: String) -> Condition {
         let list_command = format!("`telegraft machine calls --machine {name}`");
         let (kind, advice) = if self.is_held() {
-            (&CALLS_HELD, release_advice(&name))
+            (&CALLS_HELD, self.release_advice(&name))
         } else if self.lacks_room {
             let advice = format!("results that wait for their handlers have filled database_bytes: see {list_command}");
             (&RESULTS_FILL_DATABASE, advice)
@@ -95,12 +99,15 @@ impl Backlog {
         );
         Condition::new(kind, Subject::Machine(name), message)
     }
-}
 
-fn release_advice(name: &str) -> String {
-    format!(
-        "the machine is held: if its original no longer runs, `telegraft machine calls release --machine {name}` lets it send"
-    )
+    fn release_advice(&self, name: &str) -> String {
+        let condition = if self.is_held_by_rollback {
+            "a rollback has made calls pending again that had ended. Cancel those that must not be repeated; then"
+        } else {
+            "if its original no longer runs,"
+        };
+        format!("the machine is held: {condition} `telegraft machine calls release --machine {name}` lets it send")
+    }
 }
 
 /// The calls of many machines, counted.

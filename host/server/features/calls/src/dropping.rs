@@ -32,7 +32,12 @@ pub async fn step(machines: Arc<Machines>, sender: &Machine, shipment: &Shipment
     } else if let Err(why) = &who {
         Err((FailureCode::PermissionDenied, why.clone()))
     } else {
-        Ok(directory.machine(name).map(|record| NameHolder { group: record.group, named_us: record.named_us }))
+        Ok(directory.machine(name).map(|record| NameHolder {
+            group: record.group,
+            named_us: record.named_us,
+            named_index: record.named_index,
+            is_created_by_sender: record.named_by == sender.group.id,
+        }))
     };
     let group = match shipment.drop_step(holder, |group| directory.machines.contains_key(&group)) {
         DropStep::Route(route) => return set_route(sender, route, deadline).await,

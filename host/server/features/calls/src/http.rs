@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use telegraft_directory::ClusterFeature;
-use telegraft_machine::{Attempt, IDEMPOTENCY_KEY, PARTS_HEADER, wants_parts};
+use telegraft_machine::{Attempt, IDEMPOTENCY_KEY, UNSENT_HEADERS, wants_parts};
 use telegraft_proto::v1::{OutgoingCall, OutgoingHeader, outgoing_call::Target};
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_outside::{
@@ -46,7 +46,7 @@ pub async fn attempt(
         headers: target
             .headers
             .iter()
-            .filter(|header| header.name != PARTS_HEADER)
+            .filter(|header| !UNSENT_HEADERS.contains(&header.name.as_str()))
             .cloned()
             .map(to_header)
             .chain(Some(key).filter(|key| !key.value.is_empty()))

@@ -2,13 +2,17 @@
 //! decides. Without pending calls it has no timer, and reads nothing.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     convert::Infallible,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use futures::{StreamExt as _, future::OptionFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt as _,
+    future::{AbortHandle, AbortRegistration, Abortable, OptionFuture},
+    stream::FuturesUnordered,
+};
 use prost::Message as _;
 use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
@@ -219,6 +223,8 @@ impl SenderTask {
         let host = &self.machine.host;
         let outgoing = &self.outgoing;
         let mut running_tasks = FuturesUnordered::new();
+        // The attempts of HTTP calls among those tasks, by their calls.
+        let mut attempts = BTreeMap::<u64, AbortHandle>::new();
         let mut clock_set = host.clock.watch_jumps();
         let mut received_changes = Vec::new();
         let mut finished_task = None;
@@ -233,6 +239,11 @@ impl SenderTask {
                 for (index, change) in
                     received_changes.drain(..).chain(std::iter::from_fn(|| changes.try_recv().ok()).flatten())
                 {
+                    if let CallChange::Ended(id) = &change
+                        && let Some(attempt) = attempts.get(id)
+                    {
+                        attempt.abort();
+                    }
                     let visits_all_calls = matches!(change, CallChange::RetryRequested(0, _));
                     let observe = || sender.observe(index, change, now_us);
                     let continues = if visits_all_calls { block_in_place(observe) } else { observe() };
@@ -242,6 +253,7 @@ impl SenderTask {
                 }
                 match finished_task.take() {
                     Some(TaskOutcome::Attempted(id, attempt, memory)) => {
+                        attempts.remove(&id);
                         sender.finish_request(id, attempt, now_us);
                         responses.add(memory);
                     }
@@ -255,7 +267,13 @@ impl SenderTask {
                 }
                 sender.pause(is_paused);
                 sender.set_records_attempts(host.directory.current().supports(ClusterFeature::RecordedAttempts));
-                running_tasks.extend(std::iter::from_fn(|| sender.next_task(now_us)).map(|task| self.carry_out(task)));
+                while let Some(task) = sender.next_task(now_us) {
+                    let (abort_handle, abort) = AbortHandle::new_pair();
+                    if let Task::Request(slot, _) = &task {
+                        attempts.insert(slot.id, abort_handle);
+                    }
+                    running_tasks.push(self.carry_out(task, abort));
+                }
                 sender.next_us()
             };
             let wait = next_us.map(|next_us| Duration::from_micros(next_us.saturating_sub(now_us)));
@@ -289,13 +307,20 @@ impl SenderTask {
     }
 
     /// Does one task of the sender: attempts an HTTP request, ships calls to another machine, or proposes entries. If
-    /// this host refuses a request or a shipment itself, the outcome is "postponed".
-    async fn carry_out(&self, task: Task) -> TaskOutcome {
+    /// this host refuses a request or a shipment itself, the outcome is "postponed". So it is after `abort`, which
+    /// drops a request with its connection and its permit.
+    async fn carry_out(&self, task: Task, abort: AbortRegistration) -> TaskOutcome {
         match task {
             Task::Request(slot, destination) => {
                 let id = slot.id;
-                let permit = self.acquire_permit(slot.id, &destination).await;
-                let attempted = Box::pin(self.attempt_request(slot, permit)).await;
+                let attempt = async {
+                    let permit = self.acquire_permit(id, &destination).await;
+                    Box::pin(self.attempt_request(slot, permit)).await
+                };
+                let Ok(attempted) = Abortable::new(attempt, abort).await else {
+                    self.outgoing.queued.lock().remove(&id);
+                    return TaskOutcome::Attempted(id, Attempt::Postponed("the call has ended".to_owned()), None);
+                };
                 let (attempt, memory) =
                     attempted.unwrap_or_else(|refusal| (Attempt::Postponed(refusal.full_message()), None));
                 TaskOutcome::Attempted(id, attempt, memory)

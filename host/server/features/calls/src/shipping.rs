@@ -10,7 +10,7 @@ use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, DeliverReply, DeliverRequest, SetRoute, command::Body};
 use telegraft_raft::NodeId;
 use telegraft_server_base::refusal::{Cause, Refusal};
-use telegraft_server_cluster::machines::{Machine, Machines};
+use telegraft_server_cluster::machines::{Machine, Machines, first_write::CallSender};
 use telegraft_server_member::calling::client::Call;
 
 use crate::{
@@ -98,12 +98,11 @@ async fn create_receiver(
     if let Err(unknown) = machines.first_writes.permit_first_write(&who, name, refusal.clone()) {
         return Ok(Step::Refuse(FailureCode::NotFound, unknown.message));
     }
+    let sender = CallSender { group: from.group.id, time_us: shipment.first_call_time_us() };
     // Each call is tried in turn, because some may be unable to create the machine, such as those of unknown methods.
     for call in shipment.new_calls() {
-        let Err(refused) = machines
-            .first_writes
-            .create_by_write(&who, name, &call, shipment.first_call_time_us(), from.writes.deadline(None))
-            .await
+        let Err(refused) =
+            machines.first_writes.create_by_write(&who, name, &call, Some(sender), from.writes.deadline(None)).await
         else {
             return next_step(from, &host.directory.current(), shipment).await;
         };

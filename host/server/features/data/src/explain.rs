@@ -160,8 +160,8 @@ fn explain_statement(traced: TracedStatement) -> ExplainedStatement {
 }
 
 /// Converts an entry's output to the API's form, with the payload cut to `OUTPUT_BYTES_MAX`. `name` is a topic, an
-/// alarm's name, a file's id or a call's target. `other` is the followed topic or a call's handler. Fields that a kind
-/// does not have are empty or 0.
+/// alarm's name, a file's id, a call's target or the name of canceled calls. `other` is the followed topic or a call's
+/// handler. Fields that a kind does not have are empty or 0.
 fn explain_output(output: Output) -> ExplainedOutput {
     let (kind, name, payload, other, at_us) = match output {
         Output::Emit { topic, payload } => ("event", topic, payload, String::new(), 0),
@@ -171,6 +171,7 @@ fn explain_output(output: Output) -> ExplainedOutput {
         Output::CancelAlarm { name } => ("cancel-alarm", name, Vec::new(), String::new(), 0),
         Output::File { id, is_attached: true } => ("attach-file", id, Vec::new(), String::new(), 0),
         Output::File { id, is_attached: false } => ("delete-file", id, Vec::new(), String::new(), 0),
+        Output::CancelCall { name } => ("cancel-call", name, Vec::new(), String::new(), 0),
         Output::Call { encoded } => {
             let OutgoingCall { target, body, handler, .. } =
                 OutgoingCall::decode(Bytes::from(encoded)).unwrap_or_default();

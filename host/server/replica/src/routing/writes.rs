@@ -345,10 +345,13 @@ impl WriteRouter {
     /// Sets the fields of a command that may be used only when all hosts know them. A replica halts at an entry with a
     /// field that it does not know.
     fn enable_cluster_features(&self, command: &mut Command) {
+        let directory = self.host.directory.current();
         let has_origin = self.group.id != DIRECTORY_GROUP
             && command.body.as_ref().is_some_and(Body::needs_origin)
-            && self.host.directory.current().supports(ClusterFeature::Calls);
+            && directory.supports(ClusterFeature::Calls);
         command.origin = if has_origin { self.origin } else { 0 };
+        let orders_drops = has_origin && directory.supports(ClusterFeature::OrderedDrops);
+        command.directory_index = if orders_drops { directory.index } else { 0 };
         if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
             &mut command.body
         {
@@ -356,7 +359,8 @@ impl WriteRouter {
             *limits_grow = has_origin;
         }
         if let Some(Body::Rollback(rollback)) = &mut command.body {
-            rollback.compares = self.host.directory.current().supports(ClusterFeature::ComparingRollback);
+            rollback.compares = directory.supports(ClusterFeature::ComparingRollback);
+            rollback.holds_calls = directory.supports(ClusterFeature::RollbackHolds);
         }
     }
 

@@ -18,7 +18,9 @@ Machine = component.Machine
 Downgrade = getattr(component, "Downgrade", object)
 
 # A component imports all of its world, and each further interface needs a higher feature level.
-if any(f"telegraft.{name}" in sys.modules for name in ("replies", "continuity", "tokens")):
+if "telegraft.cancellation" in sys.modules:
+    world = "state-machine-with-cancellation"
+elif any(f"telegraft.{name}" in sys.modules for name in ("replies", "continuity", "tokens")):
     world = "full-state-machine"
 elif "telegraft.files" in sys.modules:
     world = "state-machine-with-files"

@@ -2,14 +2,14 @@
 
 import unittest
 
-from telegraft import Failure, HttpResponse, Module
+from telegraft import Failure, HttpResponse, Module, cancellation
 from telegraft.server_events import parse_events
 from telegraft.testing import Machine
 
 
 def create_answer(store):
     store.execute("CREATE TABLE answer AS SELECT '' AS text, 'open' AS state")
-    store.http("https://llm.example", then=answered.with_value(None))
+    store.http("https://llm.example", then=answered.with_value(None), name="answer")
 
 
 module = Module(migrations=[create_answer])
@@ -20,6 +20,8 @@ def answered(store, context, value, part):
     text = "".join(event.data for event in part.events())
     if text == "fail":
         raise Failure("INTERNAL", "asked to fail")
+    if text == "[DONE]":
+        cancellation.cancel_call(store, "answer")
     store.execute("UPDATE answer SET text = iif(?, '', text) || ?", part.is_first, text)
     if result := part.result:
         store.execute("UPDATE answer SET state = ?", result.error.code if result.error else str(result.response.status))
@@ -46,6 +48,12 @@ class Parts(unittest.TestCase):
         self.machine.respond_in_part(self.request, "data: a\n\n")
         self.assertRaises(Failure, self.machine.respond_in_part, self.request, "data: fail\n\n")
         self.assertEqual((self.answer(), self.machine.requests()), (("a", "ABORTED"), []))
+
+    def test_a_handler_that_cancels_its_call_keeps_its_part_and_gets_the_result_when_time_passes(self):
+        self.machine.respond_in_part(self.request, "data: [DONE]\n\n")
+        self.assertRaises(ValueError, self.machine.respond_in_part, self.request, "data: late\n\n")
+        self.machine.advance(0)
+        self.assertEqual((self.answer(), self.machine.requests()), (("[DONE]", "CANCELLED"), []))
 
     def test_events_are_read_with_any_line_end_and_without_comments_or_an_unfinished_one(self):
         body = "\ufeffevent: delta\ndata: \u2028\ndata:  b\n\n: ping\n\nevent: empty\n\nid: 7\ndata:[DONE]\n\ndata: cut\n"

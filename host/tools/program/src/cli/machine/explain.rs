@@ -268,7 +268,7 @@ impl EntryReport {
             "event" => json!({ "kind": kind, "topic": name, "payload": payload }),
             "set-alarm" => json!({ "kind": kind, "name": name, "at": time_text(one.at_us), "payload": payload }),
             "attach-file" | "delete-file" => json!({ "kind": kind, "id": name }),
-            "cancel-alarm" => json!({ "kind": kind, "name": name }),
+            "cancel-alarm" | "cancel-call" => json!({ "kind": kind, "name": name }),
             "call" => {
                 json!({ "kind": kind, "target": name, "handler": (!other.is_empty()).then_some(other), "payload": payload })
             }
@@ -406,6 +406,7 @@ impl EntryReport {
             "attach-file" => format!("file {name} is attached"),
             "delete-file" => format!("file {name} is deleted"),
             "cancel-alarm" => format!("alarm {name} is canceled"),
+            "cancel-call" => format!("calls named {name} are canceled"),
             "call" if one.other.is_empty() => format!("call {name}  {payload}"),
             "call" => format!("call {name}, then {}  {payload}", printable(&one.other)),
             "follow" => format!("topic {name} follows {}", printable(&one.other)),
