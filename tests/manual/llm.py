@@ -7,11 +7,18 @@
 The answer repeats the question. A question with one of these words meets trouble after the first words of its answer:
 
     pause     nothing more comes until a request of GET /continue
-    overload  an error event ends the stream, whose status was 200
+    overload  an error event ends the stream, whose status was 200, the first time only
     cut       the stream ends properly, but without its last events
     drop      the connection breaks, in the first attempt only
+
+These words have other effects:
+
+    busy      the first attempt gets the status of an overload
+    long      the answer ends at the limit of tokens
+    linger    the connection stays open after the last event
 """
 
+import contextlib
 import json
 import sys
 import threading
@@ -25,13 +32,14 @@ CHUNK_BYTES = 23
 
 may_continue = threading.Event()
 seen_keys: set[str] = set()
+overloaded_paths: set[str] = set()
 
 
 def named_event(name: str, **fields: object) -> str:
     return f"event: {name}\ndata: {json.dumps({'type': name, **fields}, ensure_ascii=False)}\n\n"
 
 
-def anthropic_events(pieces: list[str]) -> Iterator[str]:
+def anthropic_events(pieces: list[str], is_truncated: bool) -> Iterator[str]:
     usage = {"input_tokens": 9, "output_tokens": 1}
     yield named_event("message_start", message={"id": "msg_1", "type": "message", "role": "assistant", "content": [], "usage": usage})
     yield named_event("content_block_start", index=0, content_block={"type": "text", "text": ""})
@@ -39,7 +47,8 @@ def anthropic_events(pieces: list[str]) -> Iterator[str]:
     for piece in pieces:
         yield named_event("content_block_delta", index=0, delta={"type": "text_delta", "text": piece})
     yield named_event("content_block_stop", index=0)
-    yield named_event("message_delta", delta={"stop_reason": "end_turn", "stop_sequence": None}, usage={"output_tokens": 7})
+    stop_reason = "max_tokens" if is_truncated else "end_turn"
+    yield named_event("message_delta", delta={"stop_reason": stop_reason, "stop_sequence": None}, usage={"output_tokens": 7})
     yield named_event("message_stop")
 
 
@@ -52,13 +61,14 @@ def completion_chunk(delta: dict[str, str], finish_reason: str | None = None) ->
     return unnamed_event(id="chatcmpl-1", object="chat.completion.chunk", choices=[choice])
 
 
-def openai_events(pieces: list[str]) -> Iterator[str]:
-    # Gateways add comments, and some end their lines with CRLF.
+def openai_events(pieces: list[str], is_truncated: bool) -> Iterator[str]:
+    # Gateways add comments and empty events, and some end their lines with CRLF.
     yield ": keep-alive\r\n\r\n"
+    yield "data:\r\n\r\n"
     yield completion_chunk({"role": "assistant", "content": ""})
     for piece in pieces:
         yield completion_chunk({"content": piece})
-    yield completion_chunk({}, "stop")
+    yield completion_chunk({}, "length" if is_truncated else "stop")
     yield unnamed_event(id="chatcmpl-1", object="chat.completion.chunk", choices=[], usage={"total_tokens": 16})
     yield "data: [DONE]\r\n\r\n"
 
@@ -78,6 +88,11 @@ class Provider(BaseHTTPRequestHandler):
             self.wfile.write(b"%x\r\n%s\r\n" % (len(chunk), chunk))
             time.sleep(0.01)
 
+    def handle(self) -> None:
+        # A host closes the connection of a canceled call.
+        with contextlib.suppress(ConnectionError):
+            super().handle()
+
     def do_GET(self) -> None:
         may_continue.set()
         self.respond_without_body(200)
@@ -88,11 +103,13 @@ class Provider(BaseHTTPRequestHandler):
         pieces = ["Olá! ", "You ", "asked: ", question]
         if self.path == "/v1/messages":
             is_valid = self.headers["x-api-key"] == KEY and "anthropic-version" in self.headers and "max_tokens" in request
-            events = anthropic_events(pieces)
+            events = anthropic_events(pieces, "long" in question)
+            overload_status = 529
             error = named_event("error", error={"type": "overloaded_error", "message": "Overloaded"})
         else:
             is_valid = self.headers["authorization"] == f"Bearer {KEY}"
-            events = openai_events(pieces)
+            events = openai_events(pieces, "long" in question)
+            overload_status = 503
             error = unnamed_event(error={"type": "server_error", "message": "Overloaded"})
         if not is_valid or not request.get("stream") or "model" not in request:
             self.respond_without_body(400)
@@ -100,6 +117,10 @@ class Provider(BaseHTTPRequestHandler):
 
         is_repeated = self.headers["idempotency-key"] in seen_keys
         seen_keys.add(self.headers["idempotency-key"])
+        if "busy" in question and not is_repeated:
+            self.respond_without_body(overload_status)
+            return
+
         self.send_response(200)
         self.send_header("content-type", "text/event-stream; charset=utf-8")
         self.send_header("transfer-encoding", "chunked")
@@ -113,11 +134,17 @@ class Provider(BaseHTTPRequestHandler):
             if "drop" in question and not is_repeated:
                 self.close_connection = True
                 return
-            if "overload" in question:
+            if "overload" in question and self.path not in overloaded_paths:
+                overloaded_paths.add(self.path)
                 self.send_in_chunks(error)
                 break
             if "cut" in question:
                 break
+        if "linger" in question:
+            # This returns when the host closes the connection.
+            self.rfile.read()
+            self.close_connection = True
+            return
         self.wfile.write(b"0\r\n\r\n")
 
 
