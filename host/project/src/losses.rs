@@ -11,7 +11,7 @@ use crate::{
     edits::{describe_edited_migration, edit_of},
     pending_work::{describe_pending_work, total_pending_work},
     text::printable,
-    value_changes::describe_loss,
+    value_changes::{describe_loss, loss_name},
 };
 
 /// Accepts every loss, for data that is new or only for development.
@@ -156,11 +156,6 @@ fn client_objection(findings: &[MachineFindings<'_>], allowed: &[String]) -> Opt
         text: format!("the module would break deployed clients\n    {}", changes.join("\n    ")),
         advice: "if no client needs these any more, add --allow-breaking-changes".to_owned(),
     })
-}
-
-/// The name by which a loss of data is accepted: TABLE for rows, and TABLE.COLUMN for values.
-pub(crate) fn loss_name(loss: &DataLoss) -> String {
-    if loss.column.is_empty() { loss.table.clone() } else { format!("{}.{}", loss.table, loss.column) }
 }
 
 /// Adds up the losses of the same table or column that have the same reason.

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 
 use telegraft_proto::v1::{DataLoss, EditedMigration, ValueChange, ValueExample, data_loss::Reason};
 
-use crate::{
-    losses::loss_name,
-    text::{counted, printable},
-};
+use crate::text::{counted, printable};
+
+/// The name by which a loss of data is accepted: TABLE for rows, and TABLE.COLUMN for values.
+pub(crate) fn loss_name(loss: &DataLoss) -> String {
+    if loss.column.is_empty() { loss.table.clone() } else { format!("{}.{}", loss.table, loss.column) }
+}
 
 /// A loss as a noun phrase, such as "731 rows of bookings (such as id = 7)".
 #[must_use]

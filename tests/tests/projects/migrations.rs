@@ -43,12 +43,14 @@ async fn a_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed() -> Re
         ["nothing was changed", "a: the migrations would lose", "3 rows of t", "6 rows of t", "--allow-data-loss t"];
     refused(&run(deploy).await?, &words)?;
     refused(&run(&format!("{deploy} --allow-data-loss t.v")).await?, &words)?;
-    let activate = "module activate FOLDER/a.wasm --refuse-data-loss";
-    refused(&run(&format!("{activate} --machine a")).await?, &["nothing was changed", "3 rows of t"])?;
-    refused(&run(&format!("{activate} --machine a --dry-run")).await?, &["3 rows of t"])?;
-    refused(&run(&format!("{activate} --machine t/*")).await?, &["t/1, t/2: the migrations", "6 rows of t"])?;
-    let tried = desk.run("module activate FOLDER/a.wasm --dry-run --machine t/2").await?;
-    assert_eq!(tried["data_losses"], json!([{ "table": "t", "column": "", "count": 3 }]));
+    let activate = "module activate FOLDER/a.wasm --allow-edited-migrations";
+    for machines in ["a", "t/*"] {
+        let tried = run(&format!("{activate} --machine {machines} --dry-run")).await?;
+        ensure!(tried.code == 1 && format!("{}{}", tried.stdout, tried.stderr).contains("3 rows of t"), "{tried:?}");
+    }
+    let tried = desk.run(&format!("{activate} --dry-run --allow-data-loss t --machine t/2")).await?;
+    let loss = &tried["data_losses"][0];
+    assert_eq!(json!([loss["table"], loss["column"], loss["count"], loss["reason"]]), json!(["t", "", 3, "deleted"]));
     assert_eq!(tried["edited_migration"]["kind"], "edited");
     assert_eq!(tried.get("edited_parameters"), Some(&json!(null)));
 
@@ -56,7 +58,7 @@ async fn a_project_deploys_a_loss_of_data_only_if_that_loss_is_confirmed() -> Re
     refused(&run(deploy).await?, &["delete the key checks"])?;
 
     write_project("checks = 'strict'")?;
-    desk.run("module activate FOLDER/a.wasm --allow-data-loss t --machine t/1").await?;
+    desk.run(&format!("{activate} --allow-data-loss t --machine t/1")).await?;
     desk.run(&format!("{deploy} --allow-data-loss t")).await?;
     refused(&run("sql SELECT*FROM(t) --machine t/2").await?, &["no such table"])?;
     desk.0.cluster.passed()

@@ -23,6 +23,7 @@ use telegraft_server_cluster::{
         requests::{self, module_info},
     },
     machines::{first_write::TemplateModule, resolved::ResolvedMachine},
+    modules::trials,
     requester::Requester,
 };
 use telegraft_server_replica::routing::reads::read_blocking;
@@ -135,7 +136,7 @@ impl Modules for Service {
             let last = first.last;
             let reuse = first.reuse;
             let candidate =
-                requests::candidate(&self.host, self.receive_trial_module(&requester.who, first, stream).await?, reuse);
+                trials::candidate(&self.host, self.receive_trial_module(&requester.who, first, stream).await?, reuse);
             if last == 0 {
                 let message = "`last`, the number of the newest writes to replay, must be at least 1";
                 return Err(Status::from(Refusal::bad_call(message)));

@@ -300,8 +300,11 @@ impl ResolvedMachine {
         }
         // The machine rejects a rollback from another module than the active one, or without one to return to.
         let leaves_active = self.reader.active().is_some_and(|active| active.record.digest.0 == *rollback.from);
+        if !leaves_active {
+            return Ok(None);
+        }
         let Ok(digest) = Digest::try_from(&*rollback.digest) else { return Ok(None) };
-        let Some(module) = self.module(digest)?.filter(|_| leaves_active) else { return Ok(None) };
+        let Some(module) = self.module(digest)? else { return Ok(None) };
         let change = ModuleChange { module: &module, returns: true, allowed_losses };
         Ok(self.pass_gate(&change, timeout).await?.pending_work)
     }

@@ -11,9 +11,10 @@ use telegraft_proto::v1::{self, TryModule};
 use telegraft_server_base::refusal::Refusal;
 use telegraft_server_replica::routing::reads::read_blocking;
 
-use super::{cluster, requests::candidate};
+use super::cluster;
 use crate::{
     machines::{Machines, initial_config::effective_limits, limits::validate_requested, resolved::ResolvedMachine},
+    modules::trials::candidate,
     requester::Requester,
 };
 

@@ -23,8 +23,8 @@ use telegraft_server_replica::routing::reads::read_blocking;
 use tokio::task::block_in_place;
 use tonic::Code;
 
-use super::{breaking::breaking_changes, requests::candidate};
-use crate::machines::resolved::ResolvedMachine;
+use super::breaking::breaking_changes;
+use crate::{machines::resolved::ResolvedMachine, modules::trials::candidate};
 
 /// How long a change waits at most for the host's other trials and backups.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(60);

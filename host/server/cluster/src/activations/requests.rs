@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
 use telegraft_directory::ClusterFeature;
-use telegraft_machine::{ActiveModule, ModuleRecord, trial::Candidate};
+use telegraft_machine::{ActiveModule, ModuleRecord};
 use telegraft_ports::{Digest, truncate_text};
 use telegraft_project::losses::check_allowed_losses;
 use telegraft_proto::{
@@ -216,22 +216,6 @@ pub async fn prune(
     let rollbacks = rollbacks.map_or_else(|| "all".to_owned(), |count| count.to_string());
     let detail = format!("uploads kept: {keep}, rollbacks kept: {rollbacks}");
     requester.audited("module.prune", &machine_name, &detail, machine.prune_modules(remove, requester.deadline())).await
-}
-
-/// A module for a trial, with the limits, the time and the entropy of an activation now.
-pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
-    let limits = Some(host.initial_limits().into());
-    let time_us = host.clock.now_us();
-    let limits_grow = host.directory.current().supports(ClusterFeature::Calls);
-    Candidate {
-        bytes,
-        reuse,
-        limits,
-        limits_grow,
-        time_us,
-        entropy: (rand::random(), rand::random()),
-        ..Candidate::default()
-    }
 }
 
 /// Catches up if this host knows no active module, which a rehearsal needs.

@@ -17,8 +17,9 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bytes::Bytes;
 use parking_lot::Mutex;
-use telegraft_directory::State;
+use telegraft_directory::{ClusterFeature, State};
 use telegraft_machine::{
     BackupLabel, MachineReader, ModuleRecord,
     trial::{
@@ -404,6 +405,22 @@ impl Trials {
     /// Creates a trial of a stored module. A rollout makes one for each machine, and a cleanup reads all machines.
     fn trial_without_cleanup<'a>(&'a self, stop: trial::StopCheck<'a>) -> Trial<'a> {
         Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
+    }
+}
+
+/// A module for a trial, with the limits, the time and the entropy of an activation now.
+pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
+    let limits = Some(host.initial_limits().into());
+    let time_us = host.clock.now_us();
+    let limits_grow = host.directory.current().supports(ClusterFeature::Calls);
+    Candidate {
+        bytes,
+        reuse,
+        limits,
+        limits_grow,
+        time_us,
+        entropy: (rand::random(), rand::random()),
+        ..Candidate::default()
     }
 }
 

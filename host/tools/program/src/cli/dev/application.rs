@@ -184,7 +184,6 @@ impl Application {
             // The cluster is this command's own, whatever was deployed to it meanwhile.
             changes_environment: true,
             for_dev: true,
-            strict_checks: true,
             ..DeployProject::default()
         };
         let mut submitted = match submit(&self.target, request, files, output).await {
