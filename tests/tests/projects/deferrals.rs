@@ -223,7 +223,7 @@ async fn a_deferred_machine_that_refuses_its_migration_stays_owed_until_it_is_dr
     // A hotfix has given two machines the table that the next migration creates.
     fs::write(tenants.desk.0.file("hotfix.wasm"), SECOND.build()?)?;
     for name in ["t/0", "t/1"] {
-        tenants.json(&format!("module activate FOLDER/hotfix.wasm --machine {name}")).await?;
+        tenants.json(&format!("module activate FOLDER/hotfix.wasm --machine {name} --allow-edited-migrations")).await?;
     }
     write(&tenants.desk, Probe { version: "3", schema: 3, ..SECOND })?;
     tenants.json("deploy FOLDER --allow-edited-migrations --defer t/0 --defer t/1").await?;

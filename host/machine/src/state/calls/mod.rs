@@ -37,7 +37,9 @@ use telegraft_ports::MachineFault;
 
 use super::{
     attempts::PARKED,
-    schema::{CALL_TABLES, Meta, has_call_names_table, has_call_tables, has_peer_tables, host_sql},
+    schema::{
+        CALL_TABLES, Meta, has_call_names_table, has_call_tables, has_peer_tables, has_rollback_hold_table, host_sql,
+    },
 };
 
 /// Maximum number of a machine's calls that are pending, or whose results wait. Its leader keeps a few hundred bytes
@@ -107,7 +109,8 @@ impl Calls {
             let next_us = next_us(conn)?;
             let has_peer_tables = has_peer_tables(conn)?;
             let has_name_index = has_call_names_table(conn)?;
-            let is_held_by_rollback = rollback_hold::is_held(conn)?;
+            let is_held_by_rollback = has_rollback_hold_table(conn)?
+                && conn.prepare_cached("SELECT 1 FROM _telegraft_rollback_hold")?.exists([])?;
             conn.prepare_cached("SELECT * FROM _telegraft_outbox")?.query_row([], |row| {
                 let at = |column| u64_at(row, column);
                 let first_origin = at(3)?;

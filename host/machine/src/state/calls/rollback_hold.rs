@@ -7,11 +7,6 @@ use telegraft_ports::MachineFault;
 use super::Calls;
 use crate::state::schema::{ROLLBACK_HOLD_TABLE, has_call_tables, has_rollback_hold_table, host_sql};
 
-/// Whether a rollback has held the machine, and no release has followed.
-pub(super) fn is_held(conn: &Connection) -> rusqlite::Result<bool> {
-    Ok(has_rollback_hold_table(conn)? && conn.prepare_cached("SELECT 1 FROM _telegraft_rollback_hold")?.exists([])?)
-}
-
 impl Calls {
     /// Whether the database `kept` has a pending call that has ended here.
     pub(crate) fn has_ended_call_of(&self, conn: &Connection, kept: &Connection) -> Result<bool, MachineFault> {

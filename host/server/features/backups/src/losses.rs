@@ -13,7 +13,7 @@ pub(crate) fn note_losses(verdict: &mut Verdict, earlier: &Verdict, listed: &BTr
     let newest_known = earlier.lasting_backups.iter().chain(&earlier.lost_backups).max();
     let is_newer = |name: &String| Some(name) > newest_known && !earlier.damaged.contains_key(name);
     let is_superseded = listed.iter().any(is_newer);
-    let lasting = earlier.lasting_backups.iter().filter(|_| !is_superseded);
+    let lasting = (!is_superseded).then_some(&earlier.lasting_backups).into_iter().flatten();
     verdict.lost_backups =
         lasting.chain(&earlier.lost_backups).filter(|name| !listed.contains(*name)).cloned().collect();
     verdict.lasting_backups = listed.iter().filter(|name| !verdict.damaged.contains_key(*name)).cloned().collect();
