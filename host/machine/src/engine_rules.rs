@@ -47,6 +47,7 @@ impl EngineRules {
             has_file_list: true,
             limits_rows_with_computed_keys: true,
             indexes_only_short_values: true,
+            keeps_counters: false,
         },
         can_send_state: true,
     };

@@ -11,6 +11,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeMap,
     fs::File,
     path::Path,
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -130,6 +131,9 @@ pub(crate) struct CallState {
     pub(crate) ddl_reach: i32,
     /// Whether the call has dropped a table without foreign keys. Then all foreign keys are checked when it ends.
     pub(crate) keys_unchecked: bool,
+    /// The AUTOINCREMENT counters of the tables that it has dropped or renamed, by their former names in lower case. No
+    /// table has these names now.
+    pub(crate) counters: BTreeMap<String, i64>,
 }
 
 impl CallState {
@@ -143,6 +147,7 @@ impl CallState {
             value_bytes: i32::try_from(limits.value_bytes).unwrap_or(VALUE_BYTES_HOST),
             ddl_reach: REACH_MIN,
             keys_unchecked: false,
+            counters: BTreeMap::new(),
         }
     }
 

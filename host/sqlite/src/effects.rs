@@ -13,7 +13,7 @@
 //! A row change is a tag (1 insert, 2 delete, 3 update), the table's name with its length, then for each side the row
 //! id and the values; a value is a tag (0 null, 1 integer, 2 real, 3 text, 4 blob) and its bytes, preceded by their
 //! length for texts and blobs. Integers are little-endian. The guest's events, alarms, calls and changes of files
-//! ([`crate::outputs`]) follow in their order, with the tags 4 to 10.
+//! ([`crate::outputs`]) follow in their order, with the tags 4 to 11.
 //!
 //! # Logical bytes
 //!
@@ -38,7 +38,7 @@ use crate::{
         offsets,
     },
     errors::is_guest_error,
-    journal::{Journal, JournalScope, TableEvent, TableEventKind},
+    journal::{Journal, JournalScope, TableEvent},
     marks::{ChangeMarks, Mark},
     names::quote,
     outputs::{Output, Outputs},
@@ -324,20 +324,6 @@ impl Effects {
         self.recorder().entry.journal.table_events.push(event);
     }
 
-    /// Adds an event for each table that has fewer rows than `before` the statement that has just ended.
-    pub(crate) fn add_deletions_since(&self, before: &EffectsSavepoint) {
-        let Recorder { entry, tables, journal_scope: JournalScope::Tables, .. } = &mut *self.recorder() else { return };
-        for (table, now) in tables.iter().flatten() {
-            let earlier = before.tables.as_ref().and_then(|tables| tables.get(table)).copied().unwrap_or_default();
-            let inserted = now.inserted.saturating_sub(earlier.inserted);
-            let deleted = now.deleted.saturating_sub(earlier.deleted);
-            if deleted > inserted {
-                let kind = TableEventKind::RowsDeleted(deleted - inserted);
-                entry.journal.table_events.push(TableEvent { table: table.clone(), kind });
-            }
-        }
-    }
-
     /// The effects so far, to which the next statement may have to be undone.
     pub(crate) fn savepoint(&self) -> EffectsSavepoint {
         let recorder = self.recorder();
@@ -412,8 +398,10 @@ impl Effects {
             return RowCost::default();
         }
         let (bytes, offset) = recorder.record_change(table, case, &self.exceeds_data_limit);
-        if recorder.journal_scope == JournalScope::Effects {
-            recorder.entry.journal.add_row(table, case, bytes);
+        match recorder.journal_scope {
+            JournalScope::Off => {}
+            JournalScope::Tables => recorder.entry.journal.add_written_row(table, case, bytes),
+            JournalScope::Effects => recorder.entry.journal.add_row(table, case, bytes),
         }
         let columns = u64::try_from(column_count(case)).unwrap_or_default();
         let mut steps = bytes as u64 / BYTES_PER_STEP.unsigned_abs() + columns / COLUMNS_PER_STEP;

@@ -6,6 +6,7 @@ use rusqlite::hooks::PreUpdateCase;
 use crate::{
     outputs::{ChangedRow, Output},
     value::Value,
+    written_rows::WrittenRows,
 };
 
 /// Maximum memory for the changed rows of one entry, in bytes.
@@ -17,14 +18,14 @@ pub enum JournalScope {
     /// Nothing.
     #[default]
     Off,
-    /// [`Journal::table_events`]. Deleted rows are listed only while [rows are counted](crate::Effects::count_tables).
+    /// [`Journal::table_events`].
     Tables,
     /// [`Journal::rows`] and [`Journal::outputs`].
     Effects,
 }
 
-/// What a statement has taken from a table, or has renamed in it. The names are those from before the statement.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// What statements have written in a table, taken from it, or renamed in it. The names are those from before.
+#[derive(Clone, Debug, PartialEq)]
 pub struct TableEvent {
     /// The table's name.
     pub table: String,
@@ -33,10 +34,13 @@ pub struct TableEvent {
 }
 
 /// The kinds of a [`TableEvent`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum TableEventKind {
     /// The table was dropped.
-    Dropped,
+    Dropped {
+        /// The names of the indexes and triggers that went with it.
+        attachments: Vec<String>,
+    },
     /// The table has got this name.
     Renamed(String),
     /// This column was dropped.
@@ -48,14 +52,14 @@ pub enum TableEventKind {
         /// Its new name.
         to: String,
     },
-    /// The statement has deleted so many rows more than it has inserted.
-    RowsDeleted(u64),
+    /// These rows were written since the last event of another kind.
+    RowsWritten(WrittenRows),
 }
 
 /// What an entry has done, each list in its order.
 #[derive(Debug, Default)]
 pub struct Journal {
-    /// What was dropped, deleted and renamed.
+    /// What was written, dropped and renamed.
     pub table_events: Vec<TableEvent>,
     /// The changed rows.
     pub rows: Vec<ChangedRow>,
@@ -67,6 +71,24 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// Notes in the table's event that a row was written, whose values have `bytes` bytes.
+    pub(crate) fn add_written_row(&mut self, table: &str, case: &PreUpdateCase, bytes: usize) {
+        let mut add_to = |rows: &mut WrittenRows| {
+            let other_bytes = self.row_bytes - rows.bytes();
+            rows.add(case, bytes, ROW_BYTES_MAX.saturating_sub(other_bytes));
+            self.row_bytes = other_bytes + rows.bytes();
+        };
+        for event in self.table_events.iter_mut().rev() {
+            let TableEventKind::RowsWritten(rows) = &mut event.kind else { break };
+            if event.table == table {
+                return add_to(rows);
+            }
+        }
+        let mut rows = WrittenRows::default();
+        add_to(&mut rows);
+        self.table_events.push(TableEvent { table: table.to_owned(), kind: TableEventKind::RowsWritten(rows) });
+    }
+
     /// Lists a row change whose values have `bytes` bytes.
     pub(crate) fn add_row(&mut self, table: &str, case: &PreUpdateCase, bytes: usize) {
         self.lacks_rows |= self.row_bytes.saturating_add(bytes) > ROW_BYTES_MAX;

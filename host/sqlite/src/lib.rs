@@ -42,6 +42,7 @@
 //! | `trace` | the statements and outputs of a call, for people |
 //! | `marks`, `lookups` | whether an entry may have changed the result of a read; the keys by which a statement finds its rows |
 //! | `shared` | the results of statements that the reads of one state share |
+//! | `written_rows`, `definition_parts` | for trials: the rows that a migration has written; the parts of a definition |
 //! | `effects` | the rows that an entry has changed, as the pre-update hook sees them |
 //! | `functions` | the SQL functions that a guest may call, and who computes each |
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
@@ -71,6 +72,7 @@ mod compact;
 mod connection;
 mod continuity;
 mod cost;
+mod definition_parts;
 mod effects;
 mod errors;
 mod file_uses;
@@ -111,6 +113,7 @@ mod value;
 mod vdbe;
 mod wal;
 mod watched;
+mod written_rows;
 
 pub use anchored::follow_anchors;
 pub use background::{BackgroundWork, sync_in_steps};
@@ -120,6 +123,7 @@ pub use compact::{CompactionOutcome, compact};
 pub use connection::{CallEnd, Database};
 pub use continuity::Continuity;
 pub use cost::{offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
+pub use definition_parts::{normalized_definition, table_parts};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD_ADVICE, SqlEnd, database_lost, fault, is_guest_error};
 pub use file_uses::FileUse;
@@ -142,12 +146,13 @@ pub use settings::has_settings;
 pub use space::{SpaceDemand, SpaceGuard, SpaceLimit, TemporaryFilesGuard};
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
-pub use statement::{Sink, column};
+pub use statement::{Sink, autoincrement_counter, column};
 pub use tables::is_without_rowid;
 pub use trace::{Trace, TracedStatement};
 pub use value::{Rows, StoreError, Value};
 pub use wal::CHECKPOINT_BYTES;
 pub use watched::WatchedFile;
+pub use written_rows::WrittenRows;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
 pub const SETTINGS: u32 = 11;

@@ -16,6 +16,8 @@ pub struct SqlRules {
     pub limits_rows_with_computed_keys: bool,
     /// Whether CREATE INDEX is refused if it meets a value or a definition that is longer than a key.
     pub indexes_only_short_values: bool,
+    /// Whether a table gets the AUTOINCREMENT counter of the table that had its name earlier in the call.
+    pub keeps_counters: bool,
 }
 
 /// How the [memory](crate::budget) of a write's statement is bounded.
@@ -39,5 +41,6 @@ impl SqlRules {
         has_file_list: true,
         limits_rows_with_computed_keys: false,
         indexes_only_short_values: false,
+        keeps_counters: true,
     };
 }

@@ -10,7 +10,7 @@ use crate::{
 
 /// What a statement is about to do to a table.
 pub(crate) enum TableOperation {
-    Drop(String),
+    Drop { table: String, attachments: Vec<String> },
     Alter(TableOutline),
 }
 
@@ -32,13 +32,17 @@ impl TableOperation {
             return Ok(outline.map(Self::Alter));
         }
         let dropped = policy.ddl_tables().into_iter().find(|(_, is_dropped)| *is_dropped);
-        Ok(dropped.map(|(table, _)| Self::Drop(table)))
+        let Some((table, _)) = dropped else { return Ok(None) };
+        let attachments = policy.as_host(|| attachments(conn, &table))?;
+        Ok(Some(Self::Drop { table, attachments }))
     }
 
     /// Adds the event of the statement, which has succeeded.
     pub(crate) fn record(self, policy: &Policy, conn: &Connection) -> rusqlite::Result<()> {
         match self {
-            Self::Drop(table) => policy.effects().add_table_event(TableEvent { table, kind: TableEventKind::Dropped }),
+            Self::Drop { table, attachments } => {
+                policy.effects().add_table_event(TableEvent { table, kind: TableEventKind::Dropped { attachments } });
+            }
             Self::Alter(old) => {
                 let new = policy.as_host(|| TableOutline::find(conn, "rootpage = ?1", &old.root_page))?;
                 if let Some(kind) = new.and_then(|new| old.alteration_to(new)) {
@@ -48,6 +52,12 @@ impl TableOperation {
         }
         Ok(())
     }
+}
+
+/// The names of a table's indexes and triggers.
+fn attachments(conn: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
+    let select = "SELECT name FROM sqlite_schema WHERE type <> 'table' AND tbl_name = ?1 COLLATE NOCASE -- _telegraft_";
+    conn.prepare(select)?.query_map([table], |row| row.get(0))?.collect()
 }
 
 impl TableOutline {

@@ -59,7 +59,7 @@ pub struct Activation {
     pub schema_changes: Vec<SchemaChange>,
     /// The changes of `init` to rows, by table.
     pub table_changes: BTreeMap<String, TableChanges>,
-    /// What `init` or a downgrade has dropped, deleted and renamed, in that order.
+    /// What `init` or a downgrade has written, dropped and renamed, in that order.
     pub table_events: Vec<TableEvent>,
     /// The names of the migrations that have run, as far as they have any.
     pub migrations: Vec<String>,

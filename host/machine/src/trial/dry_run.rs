@@ -45,7 +45,7 @@ pub struct DryRun {
     pub edited: Option<EditedMigration>,
     /// The same, if its statements differ only in their parameters.
     pub edited_parameters: Option<EditedMigration>,
-    /// The rows and values that the activation deletes.
+    /// What the activation loses of the existing data.
     pub data_losses: Vec<DataLoss>,
     /// The columns in which it gives existing rows other values.
     pub value_changes: Vec<ValueChange>,
@@ -135,7 +135,8 @@ impl Trial<'_> {
         drop(reader);
         let activation =
             candidate::activate(&mut machine, candidate, &inspection, candidate.time_us, candidate.other_limits)?;
-        let data_losses = find_data_losses(data_before, &machine, &activation.table_events, &folder)?;
+        let data_loss::DataFindings { losses: data_losses, changes: value_changes } =
+            compare_with_migrated(self, data_before, &machine, &activation.table_events, &folder)?;
         Ok(DryRun {
             inspection,
             activation,
@@ -146,7 +147,7 @@ impl Trial<'_> {
             edited: None,
             edited_parameters: None,
             data_losses,
-            value_changes: Vec::new(),
+            value_changes,
             pending_work,
             lacks_active_migration: false,
         })
@@ -169,17 +170,18 @@ impl Trial<'_> {
 }
 
 /// Compares the database `before` a migration that had these events with the machine that has run it.
-fn find_data_losses(
+fn compare_with_migrated(
+    trial: &Trial<'_>,
     before: Arc<dyn Image>,
     migrated: &SqliteMachine,
     events: &[TableEvent],
     folder: &TrialFolder,
-) -> Result<Vec<DataLoss>, TrialError> {
-    if !data_loss::is_possible(events) {
-        return Ok(Vec::new());
+) -> Result<data_loss::DataFindings, TrialError> {
+    if events.is_empty() {
+        return Ok(data_loss::DataFindings::default());
     }
     let dir = folder.create_subfolder("before")?;
     let _copy = StateKeeper::for_overlay(&dir, before, BTreeMap::new())?;
     let before = on_large_stack(|| Database::open_writer(&dir.join(DATABASE_FILE)))?;
-    Ok(data_loss::find(before.host(), migrated.core().conn()?, events)?)
+    trial.compare_data(before.host(), migrated.core().conn()?, events, &folder.create_subfolder("scratch")?)
 }

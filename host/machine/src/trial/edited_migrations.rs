@@ -3,7 +3,8 @@
 //!
 //! The host does not know a module's migrations. So `init` runs on empty databases: the active module and then the
 //! candidate must run the same statements as the candidate alone. A guest library records each named migration just
-//! before it runs, which tells their statements apart. These migrations may run in any order.
+//! before it runs, which tells their statements apart. These migrations may run in any order that gives the same
+//! schema as their list, apart from the order of columns.
 
 use std::{cell::Cell, collections::BTreeMap, path::Path};
 
@@ -14,6 +15,7 @@ use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
 use super::{
     guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE, all_migration_names},
+    schema_parts::SchemaParts,
     setup::{StopCheck, TrialError, TrialFolder, check_not_stopped},
     value_text::literal,
 };
@@ -112,6 +114,13 @@ impl Statements {
         })
     }
 
+    /// The first of these migrations that runs later than its list says, on a machine that has `recorded` these names.
+    fn first_late(&self, recorded: &BTreeMap<u32, String>) -> Option<EditedMigration> {
+        let (number, name) =
+            self.names.iter().find(|(number, name)| recorded.get(*number).is_some_and(|run| run != *name))?;
+        Some(EditedMigration { number: *number, name: name.clone(), ..EditedMigration::default() })
+    }
+
     /// The statements of the named migration with this number, without those that keep track of backfills.
     fn of_migration(&self, number: u32) -> impl Iterator<Item = &Statement> {
         self.list.iter().filter(move |statement| statement.migration == Some(number) && !statement.is_of_backfill())
@@ -155,6 +164,22 @@ fn first_differing_text(was: &Statements, is: &Statements) -> Option<usize> {
     let are_equal = sides.iter().all(|side| side.list.len() == place);
     let is_cut_off_before_a_difference = sides.iter().any(|side| side.list.len() == place && !side.are_complete);
     (!are_equal && !is_cut_off_before_a_difference).then_some(place)
+}
+
+/// How the schema of a `machine` that runs this migration `late` differs from that of the `list`'s order, if it does.
+fn schema_difference(
+    late: EditedMigration,
+    machine: &Database,
+    list: &Database,
+) -> Result<Option<EditedMigration>, MachineFault> {
+    let of_machine = SchemaParts::read(machine.host())?;
+    let of_list = SchemaParts::read(list.host())?;
+    Ok((of_machine != of_list).then(|| EditedMigration {
+        was: of_machine.describe_missing_from(&of_list),
+        is: of_list.describe_missing_from(&of_machine),
+        kind: Kind::OtherSchema.into(),
+        ..late
+    }))
 }
 
 /// The first difference between the migrations that a machine has run and those of a candidate. At most one is set.
@@ -231,18 +256,35 @@ impl<'a> MigrationComparison<'a> {
             }
         }
         // What an existing machine runs after the active module's migrations.
-        let rest = match database {
-            Some(database) if was.are_complete && schema > applied => {
-                self.trace_init(database, candidate, Some(applied))?.1
+        let (machine_database, mut rest) = match database {
+            Some(database) if was.has_succeeded && schema > applied => {
+                self.trace_init(database, candidate, Some(applied))?
             }
-            _ => Statements { are_complete: was.are_complete, ..Statements::default() },
+            database => {
+                let has_succeeded = was.has_succeeded;
+                (database, Statements { are_complete: true, has_succeeded, ..Statements::default() })
+            }
         };
+        if !was.are_complete {
+            // These statements would follow some that are cut off.
+            rest.list.clear();
+            rest.are_complete = false;
+        }
         // What a new machine runs.
-        let (_, mut is) = self.trace_init(self.empty_database()?, candidate, None)?;
+        let (list_database, mut is) = self.trace_init(self.empty_database()?, candidate, None)?;
         if let Some(missing) = is.first_missing(schema, recorded.range(..=applied), &active_names) {
             return Ok(FirstEdit { migration: Some(missing), parameters: None });
         }
         let is_reordered = is.sort_after(&was, applied);
+        if is_reordered
+            && rest.has_succeeded
+            && is.has_succeeded
+            && let (Some(machine), Some(list)) = (machine_database, list_database)
+            && let Some(late) = is.first_late(recorded)
+            && let Some(difference) = schema_difference(late, &machine, &list)?
+        {
+            return Ok(FirstEdit { migration: Some(difference), parameters: None });
+        }
         if is_reordered && !is.are_complete {
             // The statements that are cut off would belong somewhere in the middle.
             return Ok(FirstEdit::default());

@@ -11,7 +11,7 @@ pub(super) const MIGRATIONS_TABLE: &str = "telegraft_migrations";
 /// The tables that the guest libraries keep while a backfill runs.
 pub(super) const BACKFILL_TABLES: [&str; 2] = ["telegraft_backfills", "telegraft_backfill_keys"];
 
-/// A column whose values statements write, as opposed to a generated one.
+/// A column of a table.
 pub(super) struct Column {
     pub name: String,
     /// Its position among all columns of the table, from 0.
@@ -27,23 +27,32 @@ pub(super) fn table_names(conn: &Connection) -> rusqlite::Result<Vec<String>> {
     select.query_map([], |row| row.get(0))?.collect()
 }
 
-/// The columns of a table. There are none unless the table exists and holds the module's data.
+/// The columns of a table that are not generated. There are none unless the table exists and holds the module's data.
 pub(super) fn data_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Column>> {
     let is_of_library = table == MIGRATIONS_TABLE || BACKFILL_TABLES.contains(&table);
     if is_of_library || table.starts_with("_telegraft_") || table.starts_with("sqlite_") {
         return Ok(Vec::new());
     }
+    let columns = select_columns(conn, table, false)?;
+    let is_of_text_index = (table.ends_with("_rows") || table.ends_with("_words"))
+        && columns.iter().any(|column| column.name == "text_row");
+    Ok(if is_of_text_index { Vec::new() } else { columns })
+}
+
+/// The generated columns of a table.
+pub(super) fn generated_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Column>> {
+    select_columns(conn, table, true)
+}
+
+fn select_columns(conn: &Connection, table: &str, are_generated: bool) -> rusqlite::Result<Vec<Column>> {
     let mut select = conn.prepare(
         "SELECT c.name, c.cid, c.dflt_value FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c \
-         WHERE t.type = 'table' AND t.name = ?1 COLLATE NOCASE AND c.hidden = 0 ORDER BY c.cid -- _telegraft_",
+         WHERE t.type = 'table' AND t.name = ?1 COLLATE NOCASE AND (c.hidden > 0) = ?2 ORDER BY c.cid -- _telegraft_",
     )?;
     let read = |row: &rusqlite::Row<'_>| {
         Ok(Column { name: row.get(0)?, position: row.get::<_, u16>(1)?.into(), default: row.get(2)? })
     };
-    let columns: Vec<Column> = select.query_map([table], read)?.collect::<Result<_, _>>()?;
-    let is_of_text_index = (table.ends_with("_rows") || table.ends_with("_words"))
-        && columns.iter().any(|column| column.name == "text_row");
-    Ok(if is_of_text_index { Vec::new() } else { columns })
+    select.query_map((table, are_generated), read)?.collect()
 }
 
 /// The recorded names of a module's migrations, by the schema versions to which they have led.

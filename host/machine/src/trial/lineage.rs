@@ -1,7 +1,7 @@
 //! Follows the tables and columns of a database through the statements of a migration.
 
 use rusqlite::Connection;
-use telegraft_sqlite::{TableEvent, TableEventKind};
+use telegraft_sqlite::{TableEvent, TableEventKind, WrittenRows};
 
 use super::guest_tables::{data_columns, table_names};
 
@@ -22,28 +22,31 @@ impl NameHistory {
     pub(super) fn is_now(&self, name: &str) -> bool {
         !self.is_dropped && self.last.eq_ignore_ascii_case(name)
     }
-
-    /// Whether this is its original name or its last one.
-    pub(super) fn was_named(&self, name: &str) -> bool {
-        self.original.eq_ignore_ascii_case(name) || self.last.eq_ignore_ascii_case(name)
-    }
 }
 
 /// What has become of a table that existed before the migration.
 pub(super) struct TableLineage {
     pub name: NameHistory,
     pub columns: Vec<NameHistory>,
-    /// The number of rows that statements have deleted, which may include some that others have inserted.
-    pub deleted_rows: u64,
+    /// The rows that statements have written, which may include some that the migration has inserted.
+    pub written: WrittenRows,
+    /// The names of the indexes and triggers that were dropped with the table.
+    pub dropped_attachments: Vec<String>,
+    /// Whether any column was dropped, even a generated or a new one.
+    has_shifted_columns: bool,
 }
 
 impl TableLineage {
     fn follow(&mut self, event: &TableEventKind) {
         match event {
-            TableEventKind::Dropped => self.name.is_dropped = true,
+            TableEventKind::Dropped { attachments } => {
+                self.name.is_dropped = true;
+                self.dropped_attachments.clone_from(attachments);
+            }
             TableEventKind::Renamed(name) => self.name.last.clone_from(name),
-            TableEventKind::RowsDeleted(rows) => self.deleted_rows += rows,
+            TableEventKind::RowsWritten(rows) => self.written.merge(rows),
             TableEventKind::ColumnDropped(name) => {
+                self.has_shifted_columns = true;
                 if let Some(column) = self.columns.iter_mut().find(|column| column.is_now(name)) {
                     column.is_dropped = true;
                 }
@@ -54,6 +57,8 @@ impl TableLineage {
                 }
             }
         }
+        // The keys of these rows are found by the positions of their columns.
+        self.written.is_unlisted |= self.has_shifted_columns && !self.written.values.is_empty();
     }
 }
 
@@ -64,7 +69,13 @@ pub(super) fn trace(before: &Connection, events: &[TableEvent]) -> rusqlite::Res
         let columns: Vec<_> =
             data_columns(before, &name)?.into_iter().map(|column| NameHistory::new(column.name)).collect();
         if !columns.is_empty() {
-            tables.push(TableLineage { name: NameHistory::new(name), columns, deleted_rows: 0 });
+            tables.push(TableLineage {
+                name: NameHistory::new(name),
+                columns,
+                written: WrittenRows::default(),
+                dropped_attachments: Vec::new(),
+                has_shifted_columns: false,
+            });
         }
     }
     for event in events {

@@ -41,6 +41,7 @@ mod past;
 mod rehearse;
 mod replay;
 mod schema_changes;
+mod schema_parts;
 mod setup;
 mod shrink;
 mod value_text;

@@ -25,7 +25,6 @@ use telegraft_wasm::Inspection;
 
 use super::{
     candidate::{self, Candidate},
-    data_loss,
     dry_run::DryRun,
     effect_differences::EffectComparison,
     guest_tables::BACKFILL_TABLES,
@@ -261,7 +260,9 @@ impl Trial<'_> {
                 discard(&new_dir);
                 continue;
             }
-            let data_losses = data_loss::find(old.core().conn()?, new.core().conn()?, &activation.table_events)?;
+            let scratch_dir = folder.create_subfolder("scratch")?;
+            let findings =
+                self.compare_data(old.core().conn()?, new.core().conn()?, &activation.table_events, &scratch_dir)?;
             candidate::rewind_applied_index(&mut new, base);
             new.continue_service_of(&old)?;
             // Reopen the old side, so that both begin as newly opened machines.
@@ -281,8 +282,8 @@ impl Trial<'_> {
                 edited_parameters: None,
                 pending_work: None,
                 lacks_active_migration: false,
-                data_losses,
-                value_changes: Vec::new(),
+                data_losses: findings.losses,
+                value_changes: findings.changes,
             };
             return Ok(PreparedRehearsal { old, new, start: *start, activation, refused });
         }

@@ -52,6 +52,11 @@ impl Schema {
         read().map(Schema).map_err(|e| fault("cannot read the schema", e))
     }
 
+    /// The kind, the name and the SQL of each object.
+    pub(super) fn definitions(&self) -> impl Iterator<Item = (&str, &str, &str)> {
+        self.0.iter().map(|((kind, name), sql)| (kind.as_str(), name.as_str(), sql.as_str()))
+    }
+
     /// The changes from this schema to `after`: tables first, then the rest, each by name.
     pub(super) fn changes(&self, after: &Schema) -> Vec<SchemaChange> {
         let change = |(kind, name): &(String, String), change, before: &str, after: &str| SchemaChange {

@@ -1,5 +1,6 @@
 //! Values of SQL as the reports of trials show them.
 
+use rusqlite::types::ValueRef;
 use telegraft_ports::truncate_text;
 use telegraft_sqlite::Value;
 
@@ -18,6 +19,18 @@ pub(super) fn literal(value: &Value) -> String {
             format!("x'{}'", digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect::<String>())
         }
     }
+}
+
+/// The beginning of a value's [literal].
+pub(super) fn short_literal(value: ValueRef<'_>) -> String {
+    let beginning = |bytes: &[u8]| bytes[..bytes.len().min(SHOWN_BYTES_MAX)].to_vec();
+    shortened(&literal(&match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(integer) => Value::Integer(integer),
+        ValueRef::Real(real) => Value::Real(real),
+        ValueRef::Text(text) => Value::Text(String::from_utf8_lossy(&beginning(text)).into_owned()),
+        ValueRef::Blob(blob) => Value::Blob(beginning(blob)),
+    }))
 }
 
 /// The beginning of a long text.

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use telegraft_machine::trial::{Candidate, DryRun};
-use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
+use telegraft_proto::v1::{EditedMigration, ValueExample, data_loss::Reason, edited_migration::Kind};
 
 use crate::{
     probe::{PROBE, Probe, call},
@@ -107,6 +107,9 @@ fn a_dry_run_counts_the_rows_and_values_that_a_migration_loses() {
         ("ALTER TABLE bookings DROP COLUMN note; ALTER TABLE bookings ADD COLUMN remark TEXT", "4 bookings note"),
         ("DELETE FROM bookings", "10 bookings"),
         ("DELETE FROM rooms WHERE id = 71", "5 bookings, 1 rooms"),
+        ("REPLACE INTO bookings (id, room, minutes) VALUES (1, 71, 5)", "1 bookings note"),
+        ("ALTER TABLE bookings RENAME TO visits; UPDATE visits SET id = id + 100", "10 bookings"),
+        ("CREATE TEXT INDEX by_note ON bookings (note); UPDATE bookings SET note = 'x'", "4 bookings note"),
         ("DELETE FROM bookings WHERE id = 1; INSERT INTO bookings (id) VALUES (20), (21)", "1 bookings"),
         ("ALTER TABLE bookings RENAME TO b; DELETE FROM b WHERE id < 3", "2 bookings"),
     ] {
@@ -158,17 +161,36 @@ fn renames_copies_and_empty_columns_are_no_loss() {
          ALTER TABLE r RENAME TO rooms",
         "ALTER TABLE bookings RENAME TO old; CREATE TABLE bookings AS SELECT * FROM old; DROP TABLE old",
         "CREATE TABLE archive AS SELECT * FROM bookings; DROP TABLE bookings; CREATE TABLE bookings (id)",
-        "ALTER TABLE bookings RENAME TO visits; UPDATE visits SET id = id + 100, minutes = 1",
+        "ALTER TABLE bookings RENAME TO visits; UPDATE visits SET minutes = minutes + 1",
         "ALTER TABLE bookings RENAME COLUMN minutes TO seconds; UPDATE bookings SET seconds = seconds * 60;
          ALTER TABLE bookings DROP COLUMN unused",
         "ALTER TABLE bookings ADD COLUMN remark; UPDATE bookings SET remark = note; ALTER TABLE bookings DROP COLUMN note",
         "CREATE TABLE notes AS SELECT id, note FROM bookings WHERE note NOT NULL; ALTER TABLE bookings DROP COLUMN note",
         "CREATE TABLE scratch AS SELECT * FROM bookings; DELETE FROM scratch; DROP TABLE scratch",
         "REPLACE INTO bookings (id, room, minutes) VALUES (10, 71, 5)",
-        "CREATE TEXT INDEX by_note ON bookings (note); UPDATE bookings SET note = 'x'; DROP TEXT INDEX by_note",
+        "CREATE TEXT INDEX by_note ON bookings (note); UPDATE bookings SET note = upper(note); DROP TEXT INDEX by_note",
     ] {
         assert_eq!(losses(&logged, migration), "", "{migration}");
     }
+}
+
+#[test]
+fn a_downgrade_is_compared_like_a_migration() {
+    let mut logged = LoggedRig::empty();
+    let downgrade = "UPDATE rooms SET name = nullif(upper(name), 'WEST')";
+    logged.install(&Probe {
+        downgrade,
+        ..with_migrations(&[SCHEMA, "INSERT INTO rooms VALUES (1, 'east'), (2, 'west')"])
+    });
+    let run = dry_run(&logged.rig, &Candidate { returns: true, ..candidate(&with_migrations(&[SCHEMA])) }).unwrap();
+    let example = |key: &str, before: &str, after: &str| {
+        Some(ValueExample { key: key.to_owned(), before: before.to_owned(), after: after.to_owned() })
+    };
+    let [loss] = &run.data_losses[..] else { panic!("{run:?}") };
+    assert_eq!((loss.count, loss.reason(), &loss.example), (1, Reason::Erased, &example("id = 2", "'west'", "NULL")));
+    let [change] = &run.value_changes[..] else { panic!("{run:?}") };
+    assert_eq!((change.count, &change.example), (2, &example("id = 1", "'east'", "'EAST'")));
+    logged.nothing_is_left();
 }
 
 /// What a machine that has run the `old` migrations says of the `new` ones.
@@ -234,6 +256,53 @@ fn named_migrations_are_compared_by_their_names() {
     let other_seed = named(3, "seed", "DELETE FROM services");
     let changed = edited(&[CREATE, &first, &second], &[CREATE, &named(2, "price", price), &other_seed]).unwrap();
     assert_eq!((changed.kind(), &*changed.name, &*changed.was), (Kind::Unspecified, "seed", seed));
+}
+
+/// A module with these named migrations after the first. Like a guest library, it runs those that the machine has not
+/// recorded. The machine has run no other than `first_run`.
+fn merged(first_run: &str, list: &[(&str, &str)]) -> Probe {
+    let numbered = |order: &[(&str, &str)]| {
+        let migrations: Vec<_> = (2..).zip(order).map(|(number, (name, sql))| named(number, name, sql)).collect();
+        with_migrations(&[CREATE].into_iter().chain(migrations.iter().map(String::as_str)).collect::<Vec<_>>())
+    };
+    let mut machine_order = list.to_vec();
+    machine_order.sort_by_key(|(name, _)| *name != first_run);
+    let of_list = numbered(list);
+    let of_machine = numbered(&machine_order);
+    let init = format!("(if (local.get $some) (then {}) (else {}))", of_machine.init_text, of_list.init_text);
+    Probe { init_text: init.leak(), ..of_list }
+}
+
+#[test]
+fn a_merge_must_give_the_machine_the_schema_of_its_list() {
+    let replace =
+        |columns: &str| format!("CREATE TABLE s ({columns}); DROP TABLE services; ALTER TABLE s RENAME TO services");
+    let difference = |deployed: &str, others: &[(&str, &str)]| {
+        let mut logged = LoggedRig::empty();
+        logged.install(&with_migrations(&[CREATE, &named(2, "deployed", deployed)]));
+        let mut list = others.to_vec();
+        list.insert(1, ("deployed", deployed));
+        let run = logged.dry_run(&merged("deployed", &list)).unwrap();
+        assert_eq!(run.activation.refused, None);
+        let edit = run.edited?;
+        assert_eq!((edit.kind(), edit.number, &*edit.name), (Kind::OtherSchema, 2, others[0].0));
+        Some(format!("{} | {}", edit.was, edit.is))
+    };
+    let check = replace("name TEXT CHECK (name <> '')");
+    let note = "ALTER TABLE services ADD COLUMN note TEXT";
+    for (deployed, expected) in [
+        (note, " | in table services, note text"),
+        ("CREATE INDEX by_name ON services (name)", " | create index by_name on services(name)"),
+        (
+            &replace("name TEXT UNIQUE"),
+            "in table services, name text check(name<>'') | in table services, name text unique",
+        ),
+    ] {
+        assert_eq!(difference(deployed, &[("check", &check)]).as_deref(), Some(expected));
+    }
+    assert_eq!(difference(note, &[("price", "ALTER TABLE services ADD COLUMN price")]), None);
+    let repair = replace("name TEXT CHECK (name <> ''), note TEXT");
+    assert_eq!(difference(note, &[("check", &check), ("repair", &repair)]), None);
 }
 
 #[test]

@@ -22,6 +22,7 @@
 //! | `run` | steps through it, again with a longer reach if necessary, and charges for the steps |
 //! | `rows` | collects its rows, unless `stream` passes them on |
 //! | `result` | decides its result |
+//! | `counters` | gives a table that replaces another its AUTOINCREMENT counter |
 //! | `views_and_triggers` | refuses a view or a trigger that no module may use |
 //! | `generated_columns` | refuses a generated column that fails for rows of its table |
 //! | `text` | writes the words that it has left out of text indexes |
@@ -36,6 +37,7 @@ mod bind;
 mod change;
 mod classify;
 mod context;
+mod counters;
 mod ddl;
 mod definition;
 mod file_list;
@@ -60,7 +62,6 @@ use std::{ops::ControlFlow, sync::Arc};
 use telegraft_guest_text::Rewritten;
 use telegraft_ports::{CallAbort, Cause, Rejection, cause::Limit};
 
-pub use self::rows::{Sink, column};
 use self::{
     bind::bind,
     context::StatementContext,
@@ -72,6 +73,10 @@ use self::{
     rows::{DiscardRows, RowCollector},
     run::{NextStep, run},
     weigh::choose_first_reach,
+};
+pub use self::{
+    counters::autoincrement_counter,
+    rows::{Sink, column},
 };
 use crate::{
     connection::Database,
@@ -239,6 +244,7 @@ impl Database {
             None
         };
         let ddl_start = kind.ddl.then(|| DdlStart::capture(&context, unspent));
+        let counters = if kind.ddl { Some(counters::read(&context)?) } else { None };
         let altered = context.policy.altered_table();
         prepared.check_names()?;
         let reach = choose_first_reach(&mut context, &mut prepared, sql, params, schema.longest_bytes, reach_min)?;
@@ -271,6 +277,9 @@ impl Database {
         // A failed statement may leave rows behind (INSERT OR FAIL).
         context.record_offsets()?;
         let changed = changed?;
+        if let Some(counters) = counters {
+            counters::hand_over(&mut context, counters)?;
+        }
         if kind.ddl {
             context.check_schema(schema)?;
             context.call.keys_unchecked |= without_keys;

@@ -57,9 +57,6 @@ pub(super) fn decide_result(
     stepped.sink_result?;
     // Statements that count no rows (DDL, REINDEX) leave SQLite's count of the previous statement.
     let counted = !kind.ddl && context.conn.total_changes() != before.changes;
-    if counted {
-        context.policy.effects().add_deletions_since(&before.effects);
-    }
     Ok(if counted { context.conn.changes() } else { 0 })
 }
 

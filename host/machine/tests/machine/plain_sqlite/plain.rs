@@ -1,7 +1,7 @@
 //! Plain SQLite: a connection without the host's hooks and functions, and the documented rules of a call
 //! (docs/modules/sql.md and contract.md).
 
-use std::str::Utf8Error;
+use std::{collections::BTreeMap, str::Utf8Error};
 
 use rusqlite::{Connection, ErrorCode, config::DbConfig, ffi, limits::Limit as SqliteLimit, types::ValueRef};
 use telegraft_machine::{Limits, Rows, Value};
@@ -75,12 +75,14 @@ pub struct Transaction<'a> {
     kept: Vec<&'a Statement>,
     /// Whether a table was dropped to which others refer.
     has_dropped_parent: bool,
+    /// The AUTOINCREMENT counters of the tables that were dropped.
+    counters: BTreeMap<String, i64>,
 }
 
 impl<'a> Transaction<'a> {
     pub fn begin(conn: &'a Connection, limits: Limits) -> Transaction<'a> {
         conn.execute_batch("BEGIN").unwrap();
-        Transaction { conn, limits, kept: Vec::new(), has_dropped_parent: false }
+        Transaction { conn, limits, kept: Vec::new(), has_dropped_parent: false, counters: BTreeMap::new() }
     }
 
     pub fn run(&mut self, statement: &'a Statement) -> Result<Answer, CallEnd> {
@@ -141,6 +143,7 @@ impl<'a> Transaction<'a> {
         self.roll_back();
         self.conn.execute_batch("BEGIN").unwrap();
         self.has_dropped_parent = false;
+        self.counters.clear();
         for statement in self.kept.clone() {
             let _ = self.attempt(statement);
         }
@@ -150,11 +153,24 @@ impl<'a> Transaction<'a> {
         let sql = &statement.sql;
         if let Some(table) = sql.strip_prefix("DROP TABLE ") {
             self.drop_table(table, statement)
+        } else if let Some((table, _)) = sql.strip_prefix("CREATE TABLE ").and_then(|rest| rest.split_once(' ')) {
+            self.create_table(table, statement)
         } else if sql.starts_with("CREATE INDEX") || sql.starts_with("CREATE UNIQUE INDEX") {
             self.create_index(statement)
         } else {
             self.step_through(statement)
         }
+    }
+
+    /// A table continues the counter of the one that had its name earlier in the call.
+    fn create_table(&mut self, table: &str, statement: &Statement) -> Result<Answer, Failure> {
+        let answer = self.step_through(statement)?;
+        if let Some(counter) = self.counters.remove(table)
+            && statement.sql.contains("AUTOINCREMENT")
+        {
+            self.conn.execute("INSERT INTO sqlite_sequence VALUES (?1, ?2)", (table, counter))?;
+        }
+        Ok(answer)
     }
 
     /// CREATE INDEX fails at the first key that is too long.
@@ -171,10 +187,15 @@ impl<'a> Transaction<'a> {
         const IS_PARENT: &str = "SELECT 1 FROM sqlite_schema AS t, pragma_foreign_key_list(t.name) AS k \
                                  WHERE t.type = 'table' AND k.\"table\" = ?1";
         let ignores_keys = self.has_dropped_parent || self.conn.prepare(IS_PARENT)?.exists([table])?;
+        let select_counter = "SELECT seq FROM sqlite_sequence WHERE name = ?1 AND seq > 0";
+        let counter = self.conn.query_row(select_counter, [table], |row| row.get(0));
         enforce_foreign_keys(self.conn, !ignores_keys);
         let answer = self.step_through(statement);
         enforce_foreign_keys(self.conn, true);
         self.has_dropped_parent |= ignores_keys && answer.is_ok();
+        if let (Ok(counter), Ok(_)) = (counter, &answer) {
+            self.counters.insert(table.to_owned(), counter);
+        }
         answer
     }
 
