@@ -161,7 +161,10 @@ export function Field({ label, hint, children }: { label: string; hint?: string;
 /** The field in which a change of a module names the losses that it accepts. See `allowedLosses`. */
 export function LossesField() {
   return (
-    <Field label="Accepted losses" hint="TABLE, TABLE.COLUMN, pending-work, edited-migrations, breaking-changes, not-tried">
+    <Field
+      label="Accepted losses"
+      hint="TABLE, TABLE.COLUMN, pending-work, edited-migrations, breaking-changes, not-tried"
+    >
       <input name="losses" placeholder="none; separate several with commas" />
     </Field>
   );

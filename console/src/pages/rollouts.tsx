@@ -65,7 +65,10 @@ function progressOf({ number, changed, unchanged, total }: Rollout) {
 
 function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
   const { number, machines, state, maxFailures } = rollout;
-  async function send(asked: { change: Change; maxFailures?: number; discardSinceActivation?: boolean; allowedLosses?: string[] }, told: string) {
+  async function send(
+    asked: { change: Change; maxFailures?: number; discardSinceActivation?: boolean; allowedLosses?: string[] },
+    told: string,
+  ) {
     await change(Rollouts.method.change, { number, ...asked });
     announce(`Rollout ${number} ${told}.`);
     done();
@@ -90,7 +93,11 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
           <LossesField />
         </>
       ),
-      action: ({ allowed, losses }) => send({ change: Change.RESUME, maxFailures: Number(allowed), allowedLosses: allowedLosses(losses) }, "continues"),
+      action: ({ allowed, losses }) =>
+        send(
+          { change: Change.RESUME, maxFailures: Number(allowed), allowedLosses: allowedLosses(losses) },
+          "continues",
+        ),
     });
   const rollBack = () =>
     confirm({
@@ -101,7 +108,8 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
         <>
           <p>
             Each machine of {machines} that it has changed to {named(rollout)} returns to its previous module.
-            Migrations are undone by their downgrades. A machine refuses if a migration has none, or if it has a loss that you do not accept.
+            Migrations are undone by their downgrades. A machine refuses if a migration has none, or if it has a loss
+            that you do not accept.
           </p>
           <LossesField />
           <label class="check">
@@ -110,7 +118,10 @@ function Controls({ rollout, done }: { rollout: Rollout; done: () => void }) {
         </>
       ),
       action: ({ discard, losses }) =>
-        send({ change: Change.ROLL_BACK, discardSinceActivation: !!discard, allowedLosses: allowedLosses(losses) }, "is being rolled back"),
+        send(
+          { change: Change.ROLL_BACK, discardSinceActivation: !!discard, allowedLosses: allowedLosses(losses) },
+          "is being rolled back",
+        ),
     });
   const end = () =>
     confirm({
