@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Result, ensure};
 use telegraft_tests::{
+    command::shell,
     http,
     polling::{PATIENCE, until},
 };
@@ -270,5 +271,27 @@ async fn routes_and_domains_give_no_access_while_no_majority_confirms_them() -> 
     assert_eq!(desk.send(host, "GET /", &[], "").await?.body, "page A");
     desk.0.cluster.host_mut(3 - host)?.start()?;
     answers(&desk, [201, 200, 200]).await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_page_with_the_output_of_an_earlier_build_is_refused() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    let project =
+        "name = 'desk'\nmachines.front.module = 'inbox.wasm'\n[page]\nfolder = 'page'\nbuild = 'touch page/new.js'";
+    fs::write(desk.0.file("telegraft.toml"), project)?;
+    let folder = desk.0.file("");
+    let run = async |line: &str| shell(desk.0.cluster.client(1)?, &folder, line).await;
+    // Files are compared by whole seconds.
+    let setup = "git init --quiet; printf '*.js\\n.cache\\n' >.gitignore; touch page/old.js page/.cache; sleep 2";
+    ensure!(run(setup).await?.code == 0);
+    for flags in ["", "--json"] {
+        let ran = run(&format!("telegraft deploy . --token-file admin.token {flags}")).await?;
+        refused(&ran, &["may be outdated: old.js. Delete"])?;
+    }
+    for change in ["echo '*' >.git/info/exclude", "rm .git/info/exclude page/old.js"] {
+        let ran = run(&format!("{change}; telegraft deploy . --build-only")).await?;
+        ensure!(ran.code == 0, "{change}: {ran:?}");
+    }
     desk.0.cluster.passed()
 }

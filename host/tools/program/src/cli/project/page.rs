@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_author::{MANIFEST_FILE, tool};
-use telegraft_cli_base::{failure::Failure, files, output::Output, safe_text::one_line, streams::stderr_line};
+use telegraft_cli_base::{failure::Failure, files, output::Output, safe_text::one_line};
 use telegraft_project::file::{Page, ProjectFile};
 use telegraft_proto::{Selector, v1};
 use telegraft_site::page;
@@ -56,8 +56,8 @@ impl PageBuilder {
             if listing.is_some() && is_own_folder(&file.folder, folder) {
                 esbuild::remove_outdated(&file.folder, folder)?;
             }
-            if !for_dev && !output.json {
-                warn_of_leftovers(&file.folder, folder, started_at);
+            if !for_dev && is_own_folder(&file.folder, folder) {
+                refuse_leftovers(&file.folder, folder, started_at)?;
             }
         }
         if !for_dev && let Some(check) = check {
@@ -87,24 +87,41 @@ fn is_own_folder(project: &Path, folder: &Path) -> bool {
     !root.join(MANIFEST_FILE).exists() && !root.canonicalize().is_ok_and(|real| project.starts_with(real))
 }
 
-/// Warns of the files in the page's folder that git ignores and this build has not written. They are not removed,
-/// because an incremental build would not write them again.
-fn warn_of_leftovers(project: &Path, folder: &Path, build_start: SystemTime) {
-    let mut git = Command::new("git");
-    git.current_dir(project).args(["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--"]).arg(folder);
-    let listed = git.output().map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default();
+/// Whether a file or folder with this name is left out of a page.
+fn is_hidden(name: &str) -> bool {
+    name.starts_with('.') && name != ".well-known"
+}
+
+/// Fails if the page has files that git ignores and this build has not written. They are not removed, because an
+/// incremental build would not write them again.
+fn refuse_leftovers(project: &Path, folder: &Path, build_start: SystemTime) -> Result<(), Failure> {
+    let root = project.join(folder);
+    let ignored = ignored_files(&root, ".");
     let build_start = build_start.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
     // This uses the time of the last status change, because a copy may keep the original's time of modification.
-    let is_old = |name: &&str| {
-        fs::metadata(project.join(name)).is_ok_and(|metadata| metadata.ctime().unsigned_abs() < build_start)
-    };
-    let old: Vec<&str> = listed.split_terminator('\0').filter(is_old).collect();
-    if !old.is_empty() {
-        stderr_line(format_args!(
-            "warning: the page has {}, which this build has not written and a fresh clone may lack: let `build` remove its earlier output",
-            one_line(&abbreviate_names(old.iter().copied()))
-        ));
+    let is_old =
+        |name: &&str| fs::metadata(root.join(name)).is_ok_and(|metadata| metadata.ctime().unsigned_abs() < build_start);
+    let public = ignored.split_terminator('\0').filter(|name| !name.split('/').any(is_hidden));
+    let old: Vec<&str> = public.filter(is_old).collect();
+    // If git ignores the whole project, its list has the handwritten files too.
+    if old.is_empty() || !ignored_files(project, MANIFEST_FILE).is_empty() {
+        return Ok(());
     }
+    Err(Failure::refused(format!(
+        "the page's folder {} has files that git ignores and this build has not written, so they may be outdated: {}. \
+         Delete them, and let `build` remove its earlier output. If they belong to the page, commit them, or let `build` \
+         write them",
+        folder.display(),
+        one_line(&abbreviate_names(old.iter().copied()))
+    )))
+}
+
+/// The files at or below a `path` in a `folder` that git ignores, each followed by a NUL. Empty outside a repository.
+fn ignored_files(folder: &Path, path: &str) -> String {
+    let mut git = Command::new("git");
+    git.current_dir(folder.canonicalize().unwrap_or_default());
+    git.args(["ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--", path]);
+    git.output().map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned()).unwrap_or_default()
 }
 
 /// A page that sends the browser to the same address at another port.
@@ -147,7 +164,7 @@ fn read_page(file: &ProjectFile, spanned: &toml::Spanned<Page>) -> Result<Bytes,
                 .ok()
                 .and_then(Path::to_str)
                 .ok_or_else(|| page_error(format!("the name of {} is not UTF-8", path.display())))?;
-            if name.rsplit('/').next().is_some_and(|last| last.starts_with('.') && last != ".well-known") {
+            if name.rsplit('/').next().is_some_and(is_hidden) {
                 continue;
             }
             if metadata.is_dir() {
