@@ -211,8 +211,12 @@ class Store:
         return self.rows(sql, *params)[1]
 
     def dicts(self, sql, *params):
-        """All rows, each a dict with the column names as keys."""
+        """All rows, each a dict with the column names as keys. Raises `StoreError` if two columns have one name."""
         columns, rows = self.rows(sql, *params)
+        if len(set(columns)) < len(columns):
+            name = next(name for name in columns if columns.count(name) > 1)
+            advice = "select only one, name the others with AS, or use store.rows"
+            raise StoreError("invalid", f"several columns have the name {name}: {advice}")
         return [dict(zip(columns, row)) for row in rows]
 
     def first(self, sql, *params):

@@ -1,5 +1,6 @@
 // The store as a module sees it. The host has one behind it, and `testing.ts` another.
 
+import { checkColumnNames } from "./columns.js";
 import type { StatusDetail } from "./failure.js";
 import { limited } from "./first.js";
 
@@ -85,11 +86,15 @@ export abstract class Store {
   // With an overload, here and below, TypeScript takes a `Store` for a `CheckedStore` and the other way around.
   abstract rows(sql: string, ...params: Param[]): { columns: string[]; rows: Value[][] };
 
-  /** All rows, each an object with the column names as keys. Nothing checks that they have the type `R`. */
+  /** All rows, each an object with the column names as keys, which must differ. Nothing checks that they have the type `R`. */
   query<R extends object = Row>(sql: string, ...params: Param[]): R[];
   query(sql: string, ...params: Param[]): Row[];
   query(sql: string, ...params: Param[]): Row[] {
     const { columns, rows } = this.rows(sql, ...params);
+    // As on a host, which checks only when it makes a row.
+    if (rows.length > 0) {
+      checkColumnNames(columns);
+    }
     return rows.map((row) => Object.fromEntries(row.map((value, at) => [columns[at], value])));
   }
 

@@ -37,6 +37,14 @@ test("values come back unchanged, also those that are larger than a pipe", () =>
   [1n << 63n, undefined, {}].forEach((value) => assert.throws(() => store.rows("SELECT ?", value as never), { kind: "invalid" }));
 });
 
+test("a row that would lose a column is refused", () => {
+  const store = storeWith("a");
+  const join = "SELECT * FROM t JOIN (SELECT 'b' AS v)";
+  assert.throws(() => store.query(join), /several columns have the name v/);
+  assert.throws(() => store.first("SELECT 1 AS __proto__"), /cannot keep a column/);
+  assert.deepEqual(store.rows(join).rows, [["a", "b"]]);
+});
+
 test("only a write makes secret tokens, and each is another one", () => {
   const store = storeWith();
   const tokens = store.write(STAMP, () => [newSecretToken(store), newSecretToken(store)]);

@@ -23,7 +23,7 @@ import { Slot, mailbox, type Answer } from "./mailbox.js";
 import { beginOutputs, checkOutput, checkRequest, checkWrite } from "./outputs.js";
 import { INSTEAD } from "./refusals.js";
 import { messagesOf, prepareSnapshot } from "./snapshot.js";
-import { queryTable, runStatement, text } from "./statements.js";
+import { checkLastColumns, queryTable, runStatement, text } from "./statements.js";
 import { beginCall, locate, log, watchHandlers } from "./watch.js";
 
 /** The payload, which is empty by default. */
@@ -45,7 +45,11 @@ class HostStore extends Store {
 
   /** Makes the objects directly, which saves much fuel. */
   override query<R extends object = Row>(sql: string, ...params: Param[]): R[] {
-    return runStatement(shortcuts.queryObjects, sql, params) as R[];
+    const rows = runStatement(shortcuts.queryObjects, sql, params) as R[];
+    if (mailbox[Slot.mayLackColumn]) {
+      checkLastColumns();
+    }
+    return rows;
   }
 
   emit(topic: string, payload?: Uint8Array): void {

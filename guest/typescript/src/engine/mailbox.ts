@@ -42,8 +42,10 @@ export const Slot = {
   bufferBytes: 16,
   /** The model of a call's context. In place of each argument of its constructor, it has that argument's index. */
   context: 17,
+  /** Set to 1 when a query makes a row that may have fewer keys than columns. JavaScript resets it. */
+  mayLackColumn: 18,
   /** The functions of `shortcuts.ts` follow, in the order of `SHORTCUT_NAMES`. */
-  firstShortcut: 18,
+  firstShortcut: 19,
 };
 
 /** The indexes in `held`: the arguments of the last call of `answer`, what that has returned, and the columns of the last query. */

@@ -1,5 +1,6 @@
 // Runs statements in the host's store, with the Wasm code of `build/wasm/statements.ts`.
 
+import { checkColumnNames } from "../columns.js";
 import { StoreError, UsageError, type StoreErrorKind } from "../failure.js";
 import { shortcuts, type StatementOutcome } from "../shortcuts.js";
 import type { Param, Value } from "../store.js";
@@ -69,4 +70,10 @@ export function runStatement<Result>(run: (sql: string, params: Param[]) => Stat
 export function queryTable(sql: string, params: Param[]): { columns: string[]; rows: Value[][] } {
   const rows = runStatement(shortcuts.queryArrays, sql, params);
   return { columns: held[Held.columns] as string[], rows };
+}
+
+/** Checks the columns of the last query, one of whose rows may lack a column. Throws `StoreError`. */
+export function checkLastColumns(): void {
+  mailbox[Slot.mayLackColumn] = 0;
+  checkColumnNames(held[Held.columns] as string[]);
 }

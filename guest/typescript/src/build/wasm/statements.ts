@@ -175,7 +175,7 @@ const newObjectRows = func({ columns: I64, at: I32, end: I32 }, [I64], ({ column
   const withoutModel = [
     set(row, call(newRow, narrow(columns), at)),
     rethrow(row),
-    when(call(canBeShared, load(narrow(row), OBJECT.shape), columnCount), [set(model, narrow(row))]),
+    when(call(canBeShared, load(narrow(row), OBJECT.shape), columnCount), [set(model, narrow(row))], [setSlot(Slot.mayLackColumn, i32(1))]),
   ];
   return [
     set(rows, newArray()),

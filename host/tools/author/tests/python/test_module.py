@@ -8,7 +8,8 @@ import unittest
 
 from google.protobuf import descriptor_pool, message, message_factory
 from module import module
-from telegraft import Context, codec, entry
+from telegraft import Context, StoreError, codec, entry
+from telegraft.native import MemoryStore
 from telegraft.testing import Machine
 
 SHAPES = message_factory.GetMessageClass(descriptor_pool.Default().FindMessageTypeByName("Odd_Names.V1.Shapes"))
@@ -77,3 +78,11 @@ class Library(unittest.TestCase):
         machine.apply("Write", name="clocks")
         self.assertGreater(time.time(), machine.time_us / 1e6 + 1)
         self.assertNotEqual(random.Random().random(), random.Random().random())
+
+
+class Rows(unittest.TestCase):
+    def test_a_dict_that_would_lose_a_column_is_refused(self):
+        store = MemoryStore()
+        with self.assertRaisesRegex(StoreError, "several columns have the name id"):
+            store.dicts("SELECT 1 AS id, 2 AS room, 3 AS id")
+        self.assertEqual(store.dicts("SELECT 1 AS id, 2 AS room"), [{"id": 1, "room": 2}])
