@@ -1,5 +1,12 @@
 //! Numbers as people write them: with a decimal point or comma, and with their digits in groups.
 
+/// Number of significant digits that a real always keeps.
+const KEPT_DIGITS_MAX: usize = 15;
+/// Number of significant digits that tell all reals apart.
+const REAL_DIGITS_MAX: usize = 17;
+/// Number of significant digits in the longest exact form of a real.
+const EXACT_DIGITS_MAX: usize = 767;
+
 /// The sign between the whole part of a number and its fraction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decimal {
@@ -85,11 +92,27 @@ pub(crate) fn as_stored_by_sqlite(text: &str) -> Option<String> {
     text.parse::<i64>().map(|integer| integer.to_string()).or_else(|_| text.parse().map(real)).ok()
 }
 
-/// Whether a real keeps the digits of the text from which it was parsed. That is assumed for up to 17 significant
-/// digits, the most that programs write for a real, unless the real has become zero or infinite.
-pub(crate) fn keeps_digits(real: f64, text: &str) -> bool {
+/// Whether a real keeps the digits of the text from which it was parsed: the text is its shortest form, or its form
+/// with that many digits, as NumPy writes it. With `is_approximate`, any text of up to [`REAL_DIGITS_MAX`] digits
+/// counts, because programs differ in the last digit that they write for a real.
+pub(crate) fn keeps_digits(real: f64, text: &str, is_approximate: bool) -> bool {
+    let digits = significant_digits(text);
+    if digits.is_empty() {
+        return true;
+    }
+    if real == 0.0 || !real.is_finite() || digits.len() > EXACT_DIGITS_MAX {
+        return false;
+    }
+    let precision = digits.len() - 1;
+    let trusted_digits_max = if is_approximate { REAL_DIGITS_MAX } else { KEPT_DIGITS_MAX };
+    digits.len() <= trusted_digits_max
+        || digits == significant_digits(&format!("{real:e}"))
+        || digits == significant_digits(&format!("{real:.precision$e}"))
+}
+
+/// The digits before a number's exponent, without the zeros at both ends.
+fn significant_digits(text: &str) -> String {
     let digits: String =
         text.chars().take_while(|letter| !matches!(letter, 'e' | 'E')).filter(char::is_ascii_digit).collect();
-    let count = digits.trim_matches('0').len();
-    count == 0 || (real != 0.0 && real.is_finite() && count <= 17)
+    digits.trim_matches('0').to_owned()
 }

@@ -408,7 +408,6 @@ fn no_value_changes_without_a_word() {
     check_values("UUID", &Options::default(), &[("\"0001\"", "would store…as 1…--exact")]);
     for (file, definition, expected) in [
         ("v\nNULL\n", "v TEXT", "stayed a text"),
-        ("v\n12345678901234567.89\n", "v DECIMAL", "has other digits"),
         ("v,w\n,\na,b\n", "v TEXT, w TEXT", "without any value are left out: 1"),
         ("v\n2024-01-31 13:45+01\n", "v DATETIME", "got an offset"),
         ("v\tw\na\\nb\tb\n", "v TEXT, w TEXT", "kept its backslashes"),
@@ -457,6 +456,37 @@ fn a_text_changes_only_if_an_option_asks_for_it() {
     check(Format::Csv, "v TEXT, w TEXT", &plain, &files);
     let lines = [(r#"{"v":{"blob":"cafe"}}"#, "is ambiguous…--exact…$blob"), (r#"{"n":"'a"}"#, "is not a number…")];
     check(Format::JsonLines, "v TEXT, n INTEGER", &plain, &lines);
+}
+
+#[test]
+fn a_number_loses_digits_only_if_an_option_allows_it() {
+    const LONG: &str = "12345678901234567.89";
+    const REFUSED: &str = "would be rounded…--allow-rounded";
+    let plain = Options::default();
+    // NumPy writes 0.1 with 19 digits.
+    let kept =
+        ("1.000000000000000056e-01|0.30000000000000004|19.9900000000000000000", "0.1 | 0.30000000000000004 | 19.99");
+    for declared in ["DECIMAL", "REAL"] {
+        check_values(declared, &plain, &[(LONG, REFUSED), ("1e-400", REFUSED), ("1e400", REFUSED), kept]);
+    }
+    check_values("DECIMAL", &plain, &[("99999999999999.99", REFUSED)]);
+    check(Format::Csv, "v DECIMAL", &plain, &[(&format!("\"v\"\n{LONG}\n"), REFUSED)]);
+    check(Format::JsonLines, "v DECIMAL", &plain, &[(&format!("{{\"v\":{LONG}}}"), REFUSED)]);
+    let rounding = Options { allows_rounded: true, ..Options::default() };
+    assert!(notes(&format!("v\n{LONG}\n"), "v DECIMAL", &rounding).contains("has other digits"));
+}
+
+#[test]
+fn the_empty_text_of_a_database_that_quotes_its_numbers_needs_a_decision() {
+    let file = "n,t\n\"1\",\"\"\n";
+    let null = Options { nulls: vec![String::new()], ..Options::default() };
+    let exact = Options { is_exact: true, ..Options::default() };
+    for (options, expected) in
+        [(Options::default(), "column 2 (t)…is ambiguous…--null ''…--exact"), (null, "1 NULL"), (exact, "<1> <>")]
+    {
+        check(Format::Csv, "n INTEGER, t TEXT", &options, &[(file, expected)]);
+    }
+    check(Format::Csv, "n INTEGER, t TEXT!", &Options::default(), &[(file, "1 <>")]);
 }
 
 fn written(columns: &[Column], rows: &[Vec<Value>], style: Style) -> Vec<u8> {

@@ -362,9 +362,30 @@ async fn a_sqlite_file_keeps_its_own_tables_its_dates_and_its_schema_version() -
         "{recorded}"
     );
     Connection::open(desk.folder.join("old.db"))?.execute_batch("PRAGMA application_id = 0")?;
-    desk.expect(import, 0, &["is taken to have 2", "--schema-version"]).await?;
+    desk.expect(import, 1, &["which of the module's 2 schema versions", "--schema-version N"]).await?;
 
     fs::write(desk.folder.join("app.db.gz"), b"\x1f\x8b\x08\0\0\0\0\0\0\x03")?;
     desk.expect("import app.db.gz", 2, &["is compressed"]).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sqlite_file_gets_other_values_or_skips_a_modules_rows_only_on_request() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let desk = Desk::with(&mut cluster, &[]).await?;
+    // As if another SQLite had computed the stored value.
+    Connection::open(desk.folder.join("prices.db"))?.execute_batch(
+        "CREATE TABLE prices(net, gross AS (net * 2) STORED); INSERT INTO prices VALUES (5);
+        PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = replace(sql, '* 2', '* 3');",
+    )?;
+    desk.expect("import prices.db --machine prices", 1, &["10 becomes 15", "--allow-differences"]).await?;
+    desk.expect("import prices.db --dry-run --allow-differences", 0, &["10 becomes 15"]).await?;
+
+    let seeding = Probe { init: "CREATE TABLE t AS SELECT 1 AS k", ..PROBE };
+    fs::write(desk.folder.join("seeding.wasm"), seeding.build()?)?;
+    Connection::open(desk.folder.join("empty.db"))?.execute_batch("CREATE TABLE t(k)")?;
+    let import = "import empty.db --module seeding.wasm --dry-run";
+    desk.expect(import, 1, &["migrations would be skipped", "--schema-version N"]).await?;
+    desk.expect(&format!("{import} --schema-version 1"), 0, &["have done none of that"]).await?;
     cluster.passed()
 }

@@ -128,15 +128,16 @@ impl ColumnReader {
         }
     }
 
-    /// The value of a cell; `None` for the column's default. Notes a real that loses digits. Refuses a text that SQLite
-    /// would store as a different number, such as `007` in a column of the type `UUID`, unless the import is exact.
+    /// The value of a cell; `None` for the column's default. Refuses a real that loses digits. Also refuses a text that
+    /// SQLite would store as a different number, such as `007` in a column of the type `UUID`, unless the import is
+    /// exact.
     pub(super) fn read(&mut self, cell: Cell<'_>) -> InputResult<Option<Value>> {
         let value = self.convert(cell)?;
-        if let Some(Value::Real(real)) = value
-            && !cell.is_typed
-        {
-            let is_respelled =
-                self.column.kind == Kind::Any && self.column.converts_texts() && real.to_string() != cell.text;
+        if let Some(Value::Real(real)) = value {
+            let is_respelled = !cell.is_typed
+                && self.column.kind == Kind::Any
+                && self.column.converts_texts()
+                && real.to_string() != cell.text;
             if is_respelled && self.options.decimal.is_none() && !self.options.is_exact {
                 return Err(BadInput::new(
                     format!(
@@ -146,9 +147,10 @@ impl ColumnReader {
                     "declare the column as TEXT; --decimal point reads such values as numbers",
                 ));
             }
-            if is_respelled || !numbers::keeps_digits(real, cell.text) {
+            if is_respelled && self.keeps_digits(real, cell.text) {
                 self.notes.add(Note::Rounded, cell.text);
             }
+            self.check_digits(real, cell.text)?;
         }
         if let Some(Value::Text(text)) = &value
             && self.column.converts_texts()
@@ -166,6 +168,27 @@ impl ColumnReader {
             self.notes.add(Note::Number, text);
         }
         Ok(value)
+    }
+
+    /// Whether a real has the digits of its `text`, or is infinity as an export writes it.
+    fn keeps_digits(&self, real: f64, text: &str) -> bool {
+        let is_approximate = !matches!(self.column.kind, Kind::Integer | Kind::Numeric);
+        numbers::keeps_digits(real, text, is_approximate) || text.trim_start_matches('-') == "9e999"
+    }
+
+    /// Refuses a real that has other digits than its `text`, unless the user allows it.
+    pub(super) fn check_digits(&mut self, real: f64, text: &str) -> InputResult<()> {
+        if self.keeps_digits(real, text) {
+            return Ok(());
+        }
+        if !self.options.allows_rounded {
+            return Err(BadInput::new(
+                format!("{} would be rounded to the real {real:?}", excerpt(text)),
+                "import it into a column of texts, which keeps all digits; or round it with --allow-rounded",
+            ));
+        }
+        self.notes.add(Note::Rounded, text);
+        Ok(())
     }
 
     /// Interprets a cell's text. The first rule that applies decides: NULL, an empty value, a blob, an exact import, a

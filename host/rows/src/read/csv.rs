@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     numbers::{self, Decimal},
-    value::{Column, Kind},
+    value::{Column, Kind, Value},
 };
 
 /// Number of lines in which the header is looked for.
@@ -166,7 +166,22 @@ impl<R: Read> CsvReader<R> {
         for (index, cells) in &mut self.column_readers {
             let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.last_line });
             let value = cells.read(to_cell(record, *index, field, &self.header, self.quotes_all));
-            values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
+            let locate = |bad: Box<BadInput>| bad.at(field.line, Some(*index + 1), Some(&cells.column.name));
+            let value = value.map_err(locate)?;
+            let loses_empty_text = self.quotes_all
+                && field.is_quoted
+                && field.text.is_empty()
+                && cells.column.kind.takes_texts()
+                && !matches!(value, Some(Value::Text(_)));
+            // A program that quotes its header too has no other way to write an empty cell. A database quotes only the
+            // values, and has another mark for NULL.
+            if loses_empty_text && !self.header.is_quoted && !self.options.nulls.iter().any(String::is_empty) {
+                return Err(locate(BadInput::new(
+                    "\"\" is ambiguous in a file that has its numbers in quotes too: it may be an empty text, or mean NULL",
+                    "read it as NULL with --null '', or keep the text with --exact",
+                )));
+            }
+            values.push(value);
             if self.quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null
             {
                 cells.notes.add(Note::Null, "");

@@ -148,7 +148,13 @@ fn member_value(cells: &mut ColumnReader, given: Option<Json<'_>>, options: &Opt
         Some(Json::Bool(is_true)) if kind == Kind::Text => Value::Text(is_true.to_string()),
         Some(Json::Bool(is_true)) => Value::Integer(is_true.into()),
         Some(Json::Number(text)) if kind == Kind::Text => Value::Text(text.to_owned()),
-        Some(Json::Number(text)) => cells.read_normalized_number(text, text)?,
+        Some(Json::Number(text)) => {
+            let value = cells.read_normalized_number(text, text)?;
+            if let Value::Real(real) = value {
+                cells.check_digits(real, text)?;
+            }
+            value
+        }
         Some(Json::String(text)) => return cells.read(Cell { text: &text, is_text: true, is_typed: true }),
         Some(Json::Nested(text)) => match tagged_value(text, kind, options.is_exact) {
             Some(_) if kind == Kind::Text && !text.contains(BLOB_IN_TEXTS) => {

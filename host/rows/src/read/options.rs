@@ -25,7 +25,7 @@ pub struct Options {
     pub nulls: Vec<String>,
     /// What to do with a `'` in CSV that may be the guard of an export.
     pub guards: Option<Guards>,
-    /// Whether a number that a spreadsheet has rounded is taken.
+    /// Whether a number is taken that a spreadsheet has rounded, or that has more digits than a real.
     pub allows_rounded: bool,
     /// Whether a record may end early. The missing values count as empty.
     pub allows_short_rows: bool,

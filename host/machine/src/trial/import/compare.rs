@@ -38,15 +38,19 @@ impl RowDifferences {
     }
 }
 
-/// Reports each column whose stored values differ in `copy`, and the rows that it lacks.
+/// Reports each column whose stored values differ in `copy`, and the rows that it lacks. Other values are only noted
+/// with `allows_differences`.
 pub(super) fn compare(
     source: &SourceFile,
     copy: &Connection,
     table: &str,
+    allows_differences: bool,
     report: &mut ImportReport,
 ) -> Result<(), ImportError> {
     let columns = source.stored_columns(table)?;
-    columns.chunks(COLUMNS_PER_PASS).try_for_each(|columns| compare_columns(source, copy, table, columns, report))
+    columns
+        .chunks(COLUMNS_PER_PASS)
+        .try_for_each(|columns| compare_columns(source, copy, table, columns, allows_differences, report))
 }
 
 /// Compares some `columns` of a table, row by row. Each row of the file is looked up in `copy` by its key, or by its
@@ -56,6 +60,7 @@ fn compare_columns(
     copy: &Connection,
     table: &str,
     columns: &[String],
+    allows_differences: bool,
     report: &mut ImportReport,
 ) -> Result<(), ImportError> {
     let unread = |error| fault("cannot read the new database", error);
@@ -111,7 +116,12 @@ fn compare_columns(
         }
     }
     for (at, found) in changed {
-        report.notes.push(format!("the import changes values of {table}.{} {}", columns[at], found.describe()));
+        let change = format!("the import changes values of {table}.{} {}", columns[at], found.describe());
+        if allows_differences {
+            report.notes.push(change);
+        } else {
+            report.refuse("table", table, change, Remedy::Values);
+        }
     }
     if lost.count > 0 {
         let why = format!("its ON CONFLICT clause would drop rows, because their values change {}", lost.describe());

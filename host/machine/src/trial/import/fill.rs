@@ -28,6 +28,7 @@ pub(super) struct Copier<'a> {
     pub limits: Limits,
     pub stamp: Stamp,
     pub allows_orphans: bool,
+    pub allows_differences: bool,
     pub progress: &'a dyn Fn(&str, u64),
     pub report: &'a mut ImportReport,
 }
@@ -180,7 +181,7 @@ impl Copier<'_> {
             }
         }
         if refused.is_empty() {
-            compare(source, self.to.host(), &table.name, self.report)?;
+            compare(source, self.to.host(), &table.name, self.allows_differences, self.report)?;
         }
         for (remedy, RefusedRows { count, first }) in refused {
             let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
@@ -330,7 +331,18 @@ mod tests {
         let limits = Limits::DEFAULT;
         let stamp = Stamp::default();
         let report = &mut found;
-        Copier { source, to, limits, stamp, allows_orphans: false, progress: &|_, _| (), report }.fill().unwrap();
+        Copier {
+            source,
+            to,
+            limits,
+            stamp,
+            allows_orphans: false,
+            allows_differences: false,
+            progress: &|_, _| (),
+            report,
+        }
+        .fill()
+        .unwrap();
         found.notes.into_iter().chain(found.problems.into_iter().map(|problem| problem.why)).collect()
     }
 

@@ -58,9 +58,10 @@ pub struct SqliteImport<'a> {
     /// The component that is activated.
     pub module: Option<Bytes>,
     /// The module's schema version that the file has, or 0 for none. If it is not given, and no export has recorded it,
-    /// the file is taken to have the newest version, provided that it has one of the module's tables.
+    /// the file is taken to have the newest version, provided that it has one of the module's tables. That guess
+    /// is a problem unless the module has only one version, whose migration adds no data.
     pub schema_version: Option<u32>,
-    /// Whether the schema may differ from the one that the module's migrations create.
+    /// Whether values may differ from the file's, and the schema from the one that the module's migrations create.
     pub allows_differences: bool,
     /// The machine's first time, in microseconds since the Unix epoch.
     pub time_us: u64,
@@ -145,10 +146,13 @@ impl SqliteImport<'_> {
         let limits = self.limits;
         let progress = self.progress;
         let allows_orphans = self.allows_orphans;
+        let allows_differences = self.allows_differences;
         let mut meta = Meta { applied: 1, time_us: self.time_us, entropy: self.entropy, ..Meta::default() };
         to.begin()?;
         let stamp = context(&meta).stamp();
-        meta.data_bytes = Copier { source, to: &mut to, limits, stamp, allows_orphans, progress, report }.fill()?;
+        meta.data_bytes =
+            Copier { source, to: &mut to, limits, stamp, allows_orphans, allows_differences, progress, report }
+                .fill()?;
         if meta.data_bytes > limits.database_bytes {
             let why = format!(
                 "the rows have {} bytes, over the limit of {} (database_bytes)",
@@ -180,11 +184,16 @@ impl SqliteImport<'_> {
             None => shape.shares_a_table(&SchemaShape::read(conn)?).then_some(inspection.schema),
         };
         if known_version.is_none() && from_schema > Some(1) {
-            report.notes.push(format!(
-                "the file does not say which schema version it has, and is taken to have {}. If it is older, a migration that \
-                 only changes rows is left out: import it again with --schema-version N",
+            let why = format!(
+                "it does not say which of the module's {} schema versions it has. A migration that only changes rows leaves \
+                 no trace in the schema",
                 inspection.schema
-            ));
+            );
+            report.refuse("file", "", why, Remedy::Version);
+        }
+        if known_version.is_none() && from_schema.is_some() && *adds_data {
+            let why = "it has the module's tables, so migrations would be skipped that also add rows, set alarms or make calls";
+            report.refuse("file", "", why.to_owned(), Remedy::Version);
         }
         if let Some(version) = from_schema {
             catalog::set_schema_version(conn, &inspection.name, version)?;

@@ -46,6 +46,10 @@ pub enum Remedy {
     Orphans,
     /// The schema must be made that of the module, or the difference allowed.
     Schema,
+    /// Values that would change must be corrected, or the difference allowed.
+    Values,
+    /// The file's schema version must be given.
+    Version,
 }
 
 /// How a module has taken the schema of a file.

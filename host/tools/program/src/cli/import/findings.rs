@@ -99,6 +99,14 @@ fn advice(remedy: Remedy) -> &'static str {
             "if the file has an older schema version of the module, give that with --schema-version N. If the module can work with \
              these differences, add --allow-differences"
         }
+        Remedy::Values => {
+            "correct these values, or the expression of their generated column, in a copy of the file. To accept the new values, \
+             add --allow-differences"
+        }
+        Remedy::Version => {
+            "give the file's schema version with --schema-version N. Migrations up to N are skipped, so move the rows, alarms and \
+             calls that the machine still needs to a later migration"
+        }
     }
 }
 

@@ -53,8 +53,8 @@ pub struct SqliteArgs {
     /// The module's schema version that the file has: only later migrations run, and all of them with 0
     #[arg(long, value_name = "N", requires = "module")]
     schema_version: Option<u32>,
-    /// Accept a schema that differs from the one that the module's migrations create
-    #[arg(long, requires = "module")]
+    /// Accept values that the import changes, and a schema that differs from that of the module's migrations
+    #[arg(long)]
     allow_differences: bool,
     /// Leave out this table, index, view or trigger. May be given several times
     #[arg(long, value_name = "NAME")]

@@ -49,7 +49,7 @@ pub struct RowsArgs {
     /// What to do with a ' in front of a text such as =1+1, which `telegraft export` adds for spreadsheets
     #[arg(long, value_name = "WHAT")]
     guards: Option<GuardsName>,
-    /// Take numbers such as 1.23E+15, whose last digits a spreadsheet has dropped
+    /// Take numbers such as 1.23E+15, whose last digits a spreadsheet has dropped, and round those with too many digits
     #[arg(long)]
     allow_rounded: bool,
     /// Take rows that have fewer values than the header
