@@ -121,19 +121,15 @@ async fn a_key_is_replaced_only_on_request_and_only_a_changed_bucket_is_tried() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deploy_names_a_copy_of_the_key_that_modules_could_use_again() -> Result<()> {
+async fn deploy_stops_for_a_copy_of_the_key_that_modules_could_use_again() -> Result<()> {
     const ADVICE: &str = "telegraft secret remove bucket --machine 'docs'";
     let papers = Papers::start_on(1).await?;
-    let is_advised = async || {
-        let ran = papers.deploy_with_key("", "--dry-run").await?;
-        ensure!(ran.code == 0, "{ran:?}");
-        Ok::<_, anyhow::Error>(ran.stdout.contains(ADVICE) || ran.stderr.contains(ADVICE))
-    };
-    assert!(!is_advised().await?);
+    succeeded(&papers.deploy_with_key("", "--dry-run").await?, "")?;
     papers.edit(&format!("secrets.bucket = {{ destinations = [\"{}\"] }}", url_of(&papers.server)), "")?;
     papers.edit("secret = \"bucket\"", "secret_variable = \"BUCKET_KEY\"")?;
-    assert!(is_advised().await?);
+    refused(&papers.deploy_with_key("", "").await?, &["nothing was changed", ADVICE, "--allow-wider-access"])?;
+    succeeded(&papers.deploy_with_key("", "--dry-run --allow-wider-access").await?, "")?;
     papers.run("secret remove bucket --machine docs").await?;
-    assert!(!is_advised().await?);
+    succeeded(&papers.deploy_with_key("", "").await?, "is deployed")?;
     papers.hosts.cluster.passed()
 }

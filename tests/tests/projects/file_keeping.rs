@@ -276,6 +276,8 @@ async fn an_operator_deletes_a_file_whose_row_is_gone_and_sees_what_keeps_its_by
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_a_new_host_nor_the_removal_of_the_old_one_strands_a_folder_of_files() -> Result<()> {
     let papers = Papers::start_on(1).await?;
+    papers.run("secret remove bucket --machine docs").await?;
+    papers.edit("secrets.bucket =", "# secrets.bucket =")?;
     papers.edit("bucket = \"s3://files\"", "folder = \"uploads\"")?;
     papers.run("deploy FOLDER").await?;
     let file = papers.attach(1, "a paper").await?;

@@ -53,24 +53,25 @@ pub(crate) fn take_declarations(revision: &mut Revision) -> Vec<WantedSecret> {
     declarations
 }
 
-/// A note for each secret of machines that stands for a credential of the `served` project, but not of the `wanted`
-/// one. It is not removed, because a rollback may need it, and it may be another project's too.
-pub(crate) fn leftover_notes(state: &State, served: &Project, wanted: &Project) -> Vec<String> {
+/// An obstacle for each secret of machines that stands for a credential of the `served` project, but not of the
+/// `wanted` one. It is not removed, because a rollback may need it, and it may be another project's too.
+pub(crate) fn leftover_obstacles(state: &State, served: &Project, wanted: &Project) -> Vec<String> {
     let is_named_by = |project: &Project, secret: &Rule| {
         let mut named = Credential::of_project(project).into_iter().filter_map(|credential| credential.machine_secret);
         named.any(|one| one.covers(&secret.machines, &secret.name))
     };
-    let mut notes = Vec::new();
+    let mut obstacles = Vec::new();
     for secret in state.rules_for_operators(RuleKind::Secret, None) {
         if is_named_by(served, secret) && !is_named_by(wanted, secret) {
             let Rule { name, machines, .. } = secret;
-            notes.push(format!(
-                "the secret {name} of {machines} is no longer kept for hosts, so MODULES CAN USE IT: after this \
-                 deployment, run `telegraft secret remove {name} --machine '{machines}'`"
+            obstacles.push(format!(
+                "modules could use the secret {name} of {machines}, which is kept for hosts so far. Once `telegraft secret \
+                 list` shows the project's own copy, which any deployment makes, run `telegraft secret remove {name} \
+                 --machine '{machines}'`. If you mean it, add --allow-wider-access"
             ));
         }
     }
-    notes
+    obstacles
 }
 
 /// The storing of one credential.

@@ -202,7 +202,9 @@ impl Submission<'_> {
     ) -> Result<Vec<CredentialChange>, Refusal> {
         let wanted = &plan.record;
         let present = self.requester.host.directory.current().project(&request.project).unwrap_or_default();
-        plan.notes.extend(credentials::leftover_notes(&rehearsal.state, &present, wanted));
+        if !request.allow_wider_access && !request.for_dev {
+            plan.obstacles.extend(credentials::leftover_obstacles(&rehearsal.state, &present, wanted));
+        }
         if !wanted.current.as_ref().is_some_and(|new| new.sign_in.is_some() || new.files.is_some()) {
             return Ok(Vec::new());
         }
