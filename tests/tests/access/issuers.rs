@@ -165,6 +165,8 @@ async fn each_issuer_has_its_own_principals_keys_and_grants(logins: &Logins) -> 
         (jwt(1, "other", "shop", "ada"), "`iss` is not"),
         (jwt(1, &logins.users, "shop", "staff:ada"), "another issuer"),
         (jwt(1, &logins.users, "shop", &format!("sign-in/{:032}", 0)), "who has signed in"),
+        (jwt(1, &logins.users, "shop", "machine:shop"), "only a machine"),
+        (jwt(1, &logins.users, "shop", "route:shop"), "only a project's route"),
         (jwt(1, &logins.users, "shop", "billing"), "one of the cluster's tokens"),
         (jwt(1, &logins.users, "shop", "admin"), "one of the cluster's tokens"),
     ] {

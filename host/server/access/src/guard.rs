@@ -32,11 +32,25 @@ use crate::{
     logins::{self, Logins},
     visitor_limits::{LimitedCall, OpenCall, VisitorLimits},
     visitors::{ProjectRequest, VisitorRulesCache},
-    who::{Scope, Who, full_name},
+    who::{MACHINE_PRINCIPAL_PREFIX, ROUTE_PRINCIPAL_PREFIX, Scope, Who, full_name},
 };
 
 /// Interval at which the credentials of a subscription are examined, for changes of the files with tokens and keys.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Refuses a principal with which a token, a certificate or a JWT would impersonate a user, a machine or a route.
+fn check_not_reserved(principal: &str) -> Result<(), Refusal> {
+    let owner = if is_user_id(principal) {
+        "a user who has signed in"
+    } else if principal.starts_with(MACHINE_PRINCIPAL_PREFIX) {
+        "a machine"
+    } else if principal.starts_with(ROUTE_PRINCIPAL_PREFIX) {
+        "a project's route"
+    } else {
+        return Ok(());
+    };
+    Err(Refusal::new(Cause::Unauthenticated, format!("only {owner} can have this principal")))
+}
 
 /// The credentials of a call that may be a subscription, and who they have proven its caller to be.
 #[derive(Clone)]
@@ -409,11 +423,9 @@ impl Guard {
             }
             verified => verified?,
         };
-        // Logins have returned above. No token, certificate or JWT may impersonate a project's user.
-        if identity.iter().flat_map(|identity| &identity.actor).any(|actor| is_user_id(&actor.principal)) {
-            return Err(Refusal::new(Cause::Unauthenticated, "only a user who has signed in can have this principal"));
-        }
         if let Some(actor) = identity.as_ref().and_then(|identity| identity.actor.as_ref()) {
+            // Logins have returned above.
+            check_not_reserved(&actor.principal)?;
             self.authenticator.check_jwt_principal(actor, &self.directory.borrow())?;
         }
         let mut who = Who::Client { identity, address, confirmation: None };

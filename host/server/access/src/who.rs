@@ -23,6 +23,10 @@ const NAME_BYTES_SHOWN_MAX: usize = 128;
 
 /// The proof of a request that has passed a public route.
 const ROUTE_PROOF: &str = "route";
+/// What the principal of such a request begins with.
+pub(crate) const ROUTE_PRINCIPAL_PREFIX: &str = "route:";
+/// What the principal of a calling machine begins with.
+pub const MACHINE_PRINCIPAL_PREFIX: &str = "machine:";
 
 /// Who has made a call.
 #[derive(Clone, Debug)]
@@ -74,8 +78,8 @@ impl Who {
     /// The caller of a project's public route. It may read, write and create, because the route has chosen the machine
     /// and the method. The unused parameter proves that the route was found in a confirmed directory.
     pub fn of_route(_: &ConfirmedDirectory, project: &str, address: Option<SocketAddr>) -> Self {
-        let actor =
-            Actor { principal: format!("route:{project}"), proof: ROUTE_PROOF.to_owned(), address: String::new() };
+        let principal = format!("{ROUTE_PRINCIPAL_PREFIX}{project}");
+        let actor = Actor { principal, proof: ROUTE_PROOF.to_owned(), address: String::new() };
         Self::Client {
             identity: Some(Arc::new(Identity { actor: Some(actor), ..Identity::default() })),
             address,

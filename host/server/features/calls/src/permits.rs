@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use telegraft_directory::{Grant, Permission, State};
 use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
-use telegraft_server_access::who::Who;
+use telegraft_server_access::who::{MACHINE_PRINCIPAL_PREFIX, Who};
 use telegraft_server_base::refusal::{Cause, Refusal};
 use telegraft_server_cluster::machines::Machine;
 use telegraft_server_member::host::confirmations::ConfirmedDirectory;
@@ -16,8 +16,7 @@ use telegraft_server_outside::{
     keys::KeyFile,
 };
 
-/// What the principal of a calling machine begins with, and its proof.
-const PRINCIPAL_PREFIX: &str = "machine:";
+/// The proof of a calling machine.
 const PROOF: &str = "machine";
 /// Why nothing is decided now.
 const UNCONFIRMED: &str = "no majority of hosts confirms this host's destinations, secrets and grants";
@@ -116,7 +115,7 @@ pub fn machine_as_client(directory: &ConfirmedDirectory, name: &str) -> Who {
 /// A machine as a client. Without a `directory`, it has no grants of its own.
 fn with_grants(name: &str, directory: Option<&ConfirmedDirectory>) -> Who {
     let grants = directory.map(|directory| directory.access.grants_of_machine(name)).unwrap_or_default();
-    let principal = format!("{PRINCIPAL_PREFIX}{name}");
+    let principal = format!("{MACHINE_PRINCIPAL_PREFIX}{name}");
     let proof = PROOF.to_owned();
     let actor = Some(Actor { principal, proof, address: String::new() });
     let identity = Identity { actor, grants, ..Identity::default() };
