@@ -577,3 +577,42 @@ async fn the_webhook_of_a_prefix_has_a_position_in_each_present_and_future_machi
     ensure!(shown["webhooks"][0]["machine"] == "v/*", "{shown}");
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_webhook_of_a_prefix_stops_for_events_that_leave_before_its_first_read() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let endpoint = Endpoint::start(None).await?;
+    let module = cluster.folder()?.join("beacon.wasm");
+    let backup = cluster.folder()?.join("first.tar");
+    fs::write(&module, telegraft_modules::BEACON)?;
+    let command = async |line: &str| run(&cluster, 1, &format!("{line} --json")).await?.json();
+    let overflow = async |machine: &str, last: &str| {
+        command(&format!("machine events --bytes 4KiB --machine {machine}")).await?;
+        for step in [send("lost"), emit("large", vec![0; 8 << 10]), send(last)] {
+            signal(&cluster, machine, [step]).await?;
+        }
+        anyhow::Ok(())
+    };
+    let create =
+        async |machine: &str| command(&format!("machine create {machine} --module {}", module.display())).await;
+
+    // Events that are older than the webhook, or than the machine's name in the prefix, are not missed.
+    create("v/old").await?;
+    overflow("v/old", "before the webhook").await?;
+    command(&format!("webhook create all {}/in --prefix beacon. --machine v/*", endpoint.url)).await?;
+    signal(&cluster, "v/old", [send("1")]).await?;
+    create("outside").await?;
+    overflow("outside", "1").await?;
+    command("machine rename outside v/renamed").await?;
+    until_signals(&endpoint, json!({ "v/old": ["1"], "v/renamed": ["1"] })).await?;
+
+    command(&format!("backup {} --machine v/old", backup.display())).await?;
+    command(&format!("restore {} --into v/held", backup.display())).await?;
+    overflow("v/held", "after the gap").await?;
+    command("machine calls release --machine v/held").await?;
+    let is_stopped = |all: &Value| all["machines"]["troubled"] == json!(["v/held"]) && fails_with(all, "--skip-missed");
+    listed(&cluster, 1, "all", is_stopped).await?;
+    command("webhook resume all --skip-missed").await?;
+    until_signals(&endpoint, json!({ "v/old": ["1"], "v/renamed": ["1"], "v/held": ["after the gap"] })).await?;
+    cluster.passed()
+}

@@ -54,7 +54,7 @@ impl MachineReader {
     }
 
     /// The index after which a subscription must begin to get all events from `time_us` on, and no earlier ones. It is
-    /// at most `latest`, unless the window of events begins later than that.
+    /// at most `latest`, even if events after that have left the window, so that the next read reports them as missed.
     ///
     /// # Errors
     ///
@@ -63,7 +63,7 @@ impl MachineReader {
         self.read(|database, _| {
             let live = EventsAndAlarms::read(database.host())?;
             let before = if live.has_tables { events::last_before(database.host(), time_us)? } else { 0 };
-            Ok(before.min(latest).max(live.removed_through))
+            Ok(before.max(live.removed_through).min(latest))
         })
     }
 

@@ -154,10 +154,14 @@ impl Delivery {
         let source = record.source.clone().unwrap_or_default();
         let begins_after = if is_newer_than_webhook { source.index } else { 0 };
         // Without a position, the delivery begins at the time of the webhook's creation. That time is from another
-        // host's clock, so an index bounds it: a machine that was created after the webhook sends all its events.
+        // host's clock, and events that have left the window have no time. So an index bounds it: the endpoint must get
+        // all events after that index, or the webhook stops.
+        let has_kept_its_name = record.epoch == 0;
         let begins_by = if known.is_some() {
             None
-        } else if is_newer_than_webhook && record.restored.is_empty() {
+        } else if record.source.is_some() && (is_newer_than_webhook || webhook.is_restored) {
+            Some(source.index)
+        } else if is_newer_than_webhook && record.restored.is_empty() && has_kept_its_name {
             Some(0)
         } else {
             Some(machine.group.newest_applied_index())
