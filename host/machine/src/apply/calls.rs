@@ -74,7 +74,7 @@ impl Core {
             match output {
                 CallOutput::Make(mut call) => {
                     self.create_call_tables(batch)?;
-                    batch.state().calls.insert(self.conn()?, &mut call)?;
+                    batch.calls_mut().insert(self.conn()?, &mut call)?;
                     self.announce_call(batch, CallChange::Made(Arc::from(call)));
                 }
                 CallOutput::Cancel(name) => self.cancel_named_calls(batch, &name)?,

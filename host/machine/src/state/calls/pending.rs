@@ -93,7 +93,9 @@ impl Calls {
     }
 
     /// Stores a call that was admitted.
-    pub(crate) fn insert(&self, conn: &Connection, call: &mut OutgoingCall) -> Result<(), MachineFault> {
+    pub(crate) fn insert(&mut self, conn: &Connection, call: &mut OutgoingCall) -> Result<(), MachineFault> {
+        // The entry may have canceled all earlier calls since it has admitted this one.
+        self.totals.oldest_us.get_or_insert(call.time_us);
         let body = mem::take(&mut call.body);
         let [id, time_us, stream] = [call.id, call.time_us, stream_of(call).unwrap_or(0)].map(u64::cast_signed);
         host_sql("calls", || {
@@ -168,5 +170,30 @@ impl Calls {
             }
             Ok(-logical_bytes(call))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_that_follows_the_cancellation_of_all_others_is_the_oldest() {
+        let conn = Connection::open_in_memory().unwrap();
+        let mut calls = Calls::default();
+        calls.create(&conn).unwrap();
+        let admit = |calls: &mut Calls, time_us| {
+            let Ok(call) = calls.admit(Vec::new(), &Command::default(), &Meta { time_us, ..Meta::default() }) else {
+                panic!("the call is refused");
+            };
+            call
+        };
+        let mut first = admit(&mut calls, 10);
+        calls.insert(&conn, &mut first).unwrap();
+        // An entry admits its calls before it cancels any.
+        let mut second = admit(&mut calls, 20);
+        calls.remove(&conn, &first).unwrap();
+        calls.insert(&conn, &mut second).unwrap();
+        assert_eq!((calls.totals.pending, calls.totals.oldest_us), (1, Some(20)));
     }
 }
