@@ -18,6 +18,8 @@ pub(super) struct Receiver<'a> {
     pub selection: Selection<'a>,
     /// Whether the migration has created it, and it replaces no table.
     pub is_new: bool,
+    /// Whether the migration has inserted rows that are not just those of a table that it replaces.
+    pub has_gained_rows: bool,
 }
 
 impl Receiver<'_> {
@@ -124,7 +126,7 @@ impl<'s> MissingValues<'s> {
             let search = Search {
                 source,
                 // Unrelated tables often have the same ids.
-                takes_bare_keys: key.len() > 1 || (receiver.is_new && places.is_empty()),
+                takes_bare_keys: (key.len() > 1 && receiver.has_gained_rows) || (receiver.is_new && places.is_empty()),
                 takes_partial_rows: receiver.is_new,
                 target: Side { table: receiver.table, selection: receiver.selection, key: RowKey::Columns(key) },
                 places,

@@ -115,15 +115,21 @@ fn successor_of<'a>(table: &TableLineage, all: &[TableLineage], new_tables: &'a 
 /// `None` unless the migration has given the table new rows, or has filled new columns.
 fn as_receiver<'a>(table: &'a Table<'a>, successions: &[Succession<'a>]) -> Option<Receiver<'a>> {
     let Some(succession) = successions.iter().find(|one| one.new.is_some_and(|new| new.name == table.name)) else {
-        return Some(Receiver { table, selection: Selection::All, is_new: true });
+        return Some(Receiver { table, selection: Selection::All, is_new: true, has_gained_rows: true });
     };
     let lineage = succession.lineage;
     if lineage.name.is_dropped {
-        return Some(Receiver { table, selection: Selection::All, is_new: false });
+        return Some(Receiver { table, selection: Selection::All, is_new: false, has_gained_rows: false });
     }
     let has_added_columns = table.all_columns().into_iter().any(|column| succession.is_added(column));
-    let is_filled = lineage.written.has_insertions || (has_added_columns && !lineage.written.is_empty());
-    is_filled.then_some(Receiver { table, selection: Selection::Written(&lineage.written), is_new: false })
+    let has_gained_rows = lineage.written.has_insertions;
+    let is_filled = has_gained_rows || (has_added_columns && !lineage.written.is_empty());
+    is_filled.then_some(Receiver {
+        table,
+        selection: Selection::Written(&lineage.written),
+        is_new: false,
+        has_gained_rows,
+    })
 }
 
 impl DataFindings {

@@ -257,6 +257,15 @@ fn a_row_keeps_its_identity_through_replace_and_in_any_kind_of_key() {
 }
 
 #[test]
+fn a_replaced_table_with_the_same_keys_is_no_copy_of_a_link_table() {
+    let setup = "CREATE TABLE likes (user, post, PRIMARY KEY (user, post)); INSERT INTO likes SELECT i, i + 1 FROM n; \
+                 CREATE TABLE views (user, post, at, PRIMARY KEY (user, post)); INSERT INTO views SELECT *, 7 FROM likes";
+    let migration = "CREATE TABLE next (user, post, at NOT NULL, PRIMARY KEY (user, post)); \
+                     INSERT INTO next SELECT * FROM views; DROP TABLE views; ALTER TABLE next RENAME TO views; DROP TABLE likes";
+    assert_findings(setup, &[(migration, "loses 300 likes")]);
+}
+
+#[test]
 fn an_example_is_short() {
     let setup =
         "CREATE TABLE t (k PRIMARY KEY, v) WITHOUT ROWID; INSERT INTO t VALUES (hex(zeroblob(900)), zeroblob(900))";
