@@ -15,7 +15,7 @@ use tonic::Code;
 use tonic_types::StatusExt as _;
 
 use super::Desk;
-use crate::access::closed::{ADMIN, with_token};
+use crate::access::closed::{ADMIN, refused, with_token};
 
 const FILLED: Probe =
     Probe { init: "CREATE TABLE t AS SELECT value AS k, 'secret ' || value AS v FROM json_each('[1, 2, 3]')", ..PROBE };
@@ -257,6 +257,18 @@ async fn a_change_without_a_migration_needs_no_trial_on_a_copy() -> Result<()> {
     fs::write(&trials, "")?;
     desk.run("module rollback").await?;
     desk.run("module activate FOLDER/kv.wasm").await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_swap_in_between_hides_no_edit_of_a_migration() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    fs::write(desk.0.file("probe.wasm"), PROBE.build()?)?;
+    fs::write(desk.0.file("edited.wasm"), Probe { init: "CREATE TABLE t(k, v, w)", ..PROBE }.build()?)?;
+    desk.run("module activate FOLDER/probe.wasm").await?;
+    desk.run("module activate FOLDER/kv.wasm").await?;
+    refused(&desk.0.run(1, ADMIN, "module activate FOLDER/edited.wasm").await?, &["was edited after it ran"])?;
+    desk.run("module activate FOLDER/probe.wasm").await?;
     desk.0.cluster.passed()
 }
 

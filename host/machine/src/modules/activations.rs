@@ -110,6 +110,17 @@ pub(crate) fn module_before(conn: &Connection) -> Result<Option<Digest>, Machine
     })
 }
 
+/// The module of the newest activation on the stack that has this name and schema version.
+pub(crate) fn newest_module(conn: &Connection, name: &str, schema: u32) -> Result<Option<Digest>, MachineFault> {
+    host_sql("the activations", || {
+        conn.prepare_cached(
+            "SELECT digest FROM _telegraft_activations WHERE name = ?1 AND schema = ?2 ORDER BY at DESC LIMIT 1",
+        )?
+        .query_row(params![name, schema], |row| digest_at(row, 0))
+        .optional()
+    })
+}
+
 /// Reads an activation from a row whose columns are in the order of the fields below.
 fn activation_from_row(row: &Row<'_>) -> rusqlite::Result<Activation> {
     Ok(Activation {

@@ -13,7 +13,12 @@ use super::{
     guest_tables::migration_names,
     setup::{Trial, TrialError, TrialFolder},
 };
-use crate::{ModuleRecord, modules::catalog, read::reader::MachineReader};
+use crate::{
+    ModuleRecord,
+    modules::{activations, catalog},
+    read::reader::MachineReader,
+    state::active::ActiveModule,
+};
 
 /// The result of [`Trial::compare_code`].
 pub struct CodeComparison {
@@ -79,19 +84,45 @@ impl Trial<'_> {
         let prepared = self.compiler.prepare(&module.digest, load)??;
         // It also refuses a module that cannot describe itself within the machine's limits.
         let Ok((_, service)) = describe(&prepared, active.limits.into())? else { return Ok(None) };
+        let compared = ComparedModule { digest: module.digest, name: &module.name, schema: module.schema, returns };
+        let predecessor = self.predecessor(&compared, active)?;
         let check = MigrationCheck {
             candidate: module.digest,
-            active: active.record.digest,
-            limits: active.limits,
+            predecessor: predecessor.record.digest,
+            limits: predecessor.limits,
             returns,
             recorded: self.recorded_migrations(&module.name)?,
         };
-        let compared = ComparedModule { digest: module.digest, name: &module.name, schema: module.schema, returns };
         let edit = cache.get_or_find(check, |check| -> Result<Option<EditedMigration>, TrialError> {
-            let edit = self.find_edited_migration(&compared, &prepared, &check.recorded)?;
+            let edit = self.find_edited_migration(&compared, &prepared, &predecessor, &check.recorded)?;
             Ok(edit.migration.or(edit.parameters))
         })?;
         Ok(Some(CodeComparison { edit, service }))
+    }
+
+    /// The module whose migrations `module` must continue. That is the `active` one, unless the machine was swapped to
+    /// it from another version of `module`.
+    pub(super) fn predecessor(
+        &self,
+        module: &ComparedModule<'_>,
+        active: Arc<ActiveModule>,
+    ) -> Result<Arc<ActiveModule>, TrialError> {
+        if module.returns || active.record.name == module.name {
+            return Ok(active);
+        }
+        let earlier = self.live.read(|database, _| {
+            let conn = database.host();
+            let Some(schema) = catalog::schema_version(conn, module.name)? else { return Ok(None) };
+            let Some(digest) = activations::newest_module(conn, module.name, schema)? else { return Ok(None) };
+            catalog::module(conn, &digest)
+        })?;
+        let Some(record) = earlier.filter(|record| record.digest != module.digest) else { return Ok(active) };
+        // An earlier module that no longer runs must not block its successors.
+        let Ok(prepared) = self.compiler.prepare(&record.digest, || self.live.module_bytes(&record.digest))? else {
+            return Ok(active);
+        };
+        let Ok((_, service)) = describe(&prepared, active.limits.into())? else { return Ok(active) };
+        Ok(Arc::new(ActiveModule::new(record, active.limits, service, prepared)))
     }
 
     /// The names of a module's migrations that the machine has run, by their numbers.
@@ -99,25 +130,23 @@ impl Trial<'_> {
         self.live.read(|database, _| Ok(migration_names(database.host(), module)))
     }
 
-    /// The first migration of the active module that a later version has changed, or that a return to an earlier version
+    /// The first migration of the `predecessor` that a later version has changed, or that a return to an earlier version
     /// wrongly undoes, or else one that the module lacks. The machine has `recorded` these names of migrations.
     pub(super) fn find_edited_migration(
         &self,
         module: &ComparedModule<'_>,
         prepared: &PreparedModule,
+        predecessor: &ActiveModule,
         recorded: &BTreeMap<u32, String>,
     ) -> Result<FirstEdit, TrialError> {
-        let Some(active) = self.live.active().filter(|active| active.record.digest != module.digest) else {
-            return Ok(FirstEdit::default());
-        };
-        let lowers_schema = module.schema < active.record.schema;
-        let is_comparable = active.record.name == module.name && lowers_schema == module.returns;
+        let lowers_schema = module.schema < predecessor.record.schema;
+        let is_comparable = predecessor.record.name == module.name && lowers_schema == module.returns;
         let is_later_version = is_comparable && !module.returns;
         if !is_later_version && recorded.is_empty() {
             return Ok(FirstEdit::default());
         }
         let folder = TrialFolder::new(self.folder)?;
-        let comparison = MigrationComparison::new(&active, &folder, self.stop);
+        let comparison = MigrationComparison::new(predecessor, &folder, self.stop);
         if is_later_version {
             return comparison.first_edited(prepared, module.schema, recorded);
         }

@@ -106,7 +106,11 @@ impl Trial<'_> {
         let Inspection { digest, name, schema, .. } = &tried.inspection;
         let prepared = self.compiler.prepare(digest, || Ok(candidate.bytes.to_vec()))??;
         let module = ComparedModule { digest: *digest, name, schema: *schema, returns: candidate.returns };
-        let edit = self.find_edited_migration(&module, &prepared, &self.recorded_migrations(name)?)?;
+        let Some(active) = self.live.active().filter(|active| active.record.digest != *digest) else {
+            return Ok(tried);
+        };
+        let predecessor = self.predecessor(&module, active)?;
+        let edit = self.find_edited_migration(&module, &prepared, &predecessor, &self.recorded_migrations(name)?)?;
         let lacks_active_migration = self.lacks_active_migration(candidate, &tried.inspection)?;
         Ok(DryRun { edited: edit.migration, edited_parameters: edit.parameters, lacks_active_migration, ..tried })
     }

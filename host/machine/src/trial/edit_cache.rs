@@ -16,7 +16,7 @@ const RECORD_BYTES_MAX: usize = 64 << 10;
 #[derive(PartialEq)]
 pub(super) struct MigrationCheck {
     pub candidate: Digest,
-    pub active: Digest,
+    pub predecessor: Digest,
     pub limits: Limits,
     pub returns: bool,
     /// The names of the migrations that the machine has run.
@@ -65,7 +65,7 @@ mod tests {
     fn runs_check(cache: &EditCache, name: &str) -> bool {
         let check = MigrationCheck {
             candidate: Digest([1; 32]),
-            active: Digest([2; 32]),
+            predecessor: Digest([2; 32]),
             limits: Limits::default(),
             returns: false,
             recorded: BTreeMap::from([(1, name.to_owned())]),

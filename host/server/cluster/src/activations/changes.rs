@@ -298,9 +298,13 @@ impl ResolvedMachine {
         if rollback.way() == Way::KeptState {
             return Ok(None);
         }
+        let leaves_active = || self.reader.active().is_some_and(|active| active.record.digest.0 == *rollback.from);
+        if !leaves_active() {
+            // The caller may know a newer activation than this host.
+            self.until_current(self.writes.deadline(timeout)).await?;
+        }
         // The machine rejects a rollback from another module than the active one, or without one to return to.
-        let leaves_active = self.reader.active().is_some_and(|active| active.record.digest.0 == *rollback.from);
-        if !leaves_active {
+        if !leaves_active() {
             return Ok(None);
         }
         let Ok(digest) = Digest::try_from(&*rollback.digest) else { return Ok(None) };
