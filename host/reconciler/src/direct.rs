@@ -69,7 +69,9 @@ impl DirectDeployment {
             // Such hosts can try a module only on an existing machine, and not as a return.
             while let Some(TryModule { machine, digest, empty: false, returns: false, .. }) = trial.next_request() {
                 let Some(module) = files.modules.get(&digest) else { break };
-                trial.reports.push(api.dry_run(&TryModule { machine, digest, ..TryModule::default() }, module).await?);
+                trial.reports.push(
+                    api.dry_run(&TryModule { machine, digest, ..TryModule::default() }, module, LONG_TIMEOUT).await?,
+                );
             }
         }
         plan.evaluate_trials(&request);

@@ -1,6 +1,6 @@
 //! The dry runs of a plan. A host runs one trial at a time, so they follow each other, and wait for those of others.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use telegraft_project::{
@@ -28,16 +28,18 @@ impl ClusterApi {
         allowed: &[String],
         report_progress: &(dyn Fn(String) + Sync),
     ) -> Result<(), Status> {
+        let allows_untried = is_allowed(allowed, NOT_TRIED);
+        let busy_timeout = if allows_untried { CHANGE_TIMEOUT } else { LONG_TIMEOUT };
         for trial in &mut plan.trials {
             while let Some(request) = trial.next_request() {
                 report_progress(format!("dry run on {}", request.machine));
-                match self.dry_run(&request, &Bytes::new()).await {
+                match self.dry_run(&request, &Bytes::new(), busy_timeout).await {
                     Ok(report) => trial.reports.push(report),
-                    Err(status) if is_transient(&status) && !is_halted(&status) => return Err(status),
-                    Err(status) if reason(&status) == "TRIAL_FAILED" && is_allowed(allowed, NOT_TRIED) => {
+                    Err(status) if allows_untried && matches!(&*reason(&status), "TRIAL_FAILED" | "OVERLOADED") => {
                         plan.notes.push(format!("not tried on {}", status.message()));
                         trial.skip_machine();
                     }
+                    Err(status) if is_transient(&status) && !is_halted(&status) => return Err(status),
                     Err(status) => {
                         let may_be_allowed = reason(&status) == "TRIAL_FAILED";
                         let advice = if may_be_allowed { format!("\n  {}", not_tried_advice()) } else { String::new() };
@@ -53,8 +55,14 @@ impl ClusterApi {
     }
 
     /// Makes one dry run, and retries it after transient failures. The first attempt names the module only by its
-    /// digest. The bytes of `module` are sent only if the host then says that it lacks them.
-    pub(crate) async fn dry_run(&self, request: &TryModule, module: &Bytes) -> Result<DryRunReport, Status> {
+    /// digest. The bytes of `module` are sent only if the host then says that it lacks them. It waits for the host's
+    /// other trials at most for `busy_timeout`.
+    pub(crate) async fn dry_run(
+        &self,
+        request: &TryModule,
+        module: &Bytes,
+        busy_timeout: Duration,
+    ) -> Result<DryRunReport, Status> {
         let started_at = Instant::now();
         let mut sent = Bytes::new();
         loop {
@@ -64,7 +72,7 @@ impl ClusterApi {
                 Err(status) => status,
             };
             // The host is busy with another trial, which may be the backup of a large machine, and may take long.
-            let retry_timeout = if reason(&status) == "OVERLOADED" { LONG_TIMEOUT } else { CHANGE_TIMEOUT };
+            let retry_timeout = if reason(&status) == "OVERLOADED" { busy_timeout } else { CHANGE_TIMEOUT };
             if reason(&status) == "BAD_MODULE" && sent.len() < module.len() {
                 sent = module.clone();
             } else if is_transient(&status) && !is_halted(&status) && started_at.elapsed() < retry_timeout {
