@@ -283,8 +283,13 @@ async fn check_removal(papers: &Papers) -> Result<()> {
     let folder = papers.server.folder().join("files/papers/0badc0de.2");
     fs::create_dir(&folder)?;
     fs::write(folder.join(text(&foreign, "id")), "foreign")?;
-    let saved = papers.hosts.run(1, ADMIN, "backup --machine docs FOLDER/docs.tar").await?;
-    ensure!(saved.code == 0 && saved.stderr.contains(NOTE), "{saved:?}");
+    // A host refuses this while it writes a scheduled backup.
+    until("a backup by hand", PATIENCE, async || {
+        let saved = papers.hosts.run(1, ADMIN, "backup --machine docs FOLDER/docs.tar").await?;
+        ensure!(saved.code == 0 && saved.stderr.contains(NOTE), "{saved:?}");
+        Ok(())
+    })
+    .await?;
     papers.run("restore FOLDER/docs.tar --into copy").await?;
     let own = papers.attach(1, "own").await?;
     until("a backup", PATIENCE, async || papers.backups_of("docs").pop().context("none")).await?;

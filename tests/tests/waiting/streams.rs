@@ -108,7 +108,9 @@ async fn work_and_follow(all_calls: &mut [OpenCalls]) -> Result<()> {
 async fn activate(cluster: &Cluster, machine: &str, module: &[u8]) -> Result<()> {
     let file = cluster.folder()?.join("next.wasm").display().to_string();
     fs::write(&file, module)?;
-    at(cluster.client(1)?, &["--json", "module", "activate", &file, "--machine", machine]).await?.json()?;
+    // The queue has an alarm for each lease.
+    let line = ["--json", "module", "activate", &file, "--machine", machine, "--allow-data-loss", "pending-work"];
+    at(cluster.client(1)?, &line).await?.json()?;
     Ok(())
 }
 

@@ -354,7 +354,7 @@ fn a_module_in_python_has_no_silent_wrong_value_and_its_mistakes_name_their_caus
     ensure!(said.matches("during the build").count() == 1, "{said}");
 
     let (succeeded, printed) = python(&project.folder, &["-m", "unittest"])?;
-    ensure!(succeeded && printed.contains("Ran 21 tests"), "{printed}");
+    ensure!(succeeded && printed.contains("Ran 22 tests"), "{printed}");
 
     let mut rig = Rig::new(&fs::read(built.file)?)?;
     all([
