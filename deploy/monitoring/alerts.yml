@@ -136,7 +136,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A restored or recovered machine has calls or alarms that wait for a release."
+          summary: "A restored, recovered or rolled back machine has calls or alarms that wait for a release."
           description: "`telegraft status` names the machine. Run `telegraft machine calls release`, or cancel the calls of a clone."
 
       - alert: TelegraftResultsParked

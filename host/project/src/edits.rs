@@ -39,7 +39,7 @@ pub fn describe_edited_migration(report: &DryRunReport) -> Option<String> {
         Kind::OtherSchema => describe_other_schema(&migration, edited),
         Kind::Displaced => format!(
             "{migration} is new, but stands before one that has run, as after a merge. It would never run, and the other \
-             would run twice. Move it to the end of the list. Migrations with names can be merged in any order\n  \
+             would run twice. Move it to the end of the list. Migrations with names need no fixed position\n  \
              has run: {was}\n  is new:  {is}"
         ),
     })
