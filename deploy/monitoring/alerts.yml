@@ -754,7 +754,7 @@ groups:
           severity: warning
           kind: backup_damaged
         annotations:
-          summary: "Older backups, segments or records are damaged, and the cluster could not repair them."
+          summary: "Older backups, segments or records are damaged beyond repair, or a former machine has lost a backup."
           description: "Find out what has changed or removed files in `backups.folder`. `telegraft backup list` shows what you can still restore. The condition ends when the damaged files are replaced or removed."
           runbook: "docs/operating/backup-storage.md"
 
@@ -1308,8 +1308,8 @@ groups:
           severity: warning
           kind: calls_held
         annotations:
-          summary: "A restored or recovered machine has calls that wait for a release."
-          description: "If the original machine no longer runs, run `telegraft machine calls release`. Otherwise cancel the calls."
+          summary: "A restored, recovered or rolled-back machine has calls that wait for a release."
+          description: "Cancel the calls that must not be repeated. Unless an original of the machine still runs, run `telegraft machine calls release`."
           runbook: "docs/operating/outgoing-calls.md"
 
       - alert: TelegraftClusterHeld
