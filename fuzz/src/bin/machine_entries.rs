@@ -47,6 +47,7 @@ impl<'a> Arbitrary<'a> for Data {
             skipped: u.ratio(1, 16)?,
             first_attempt_ms: if u.ratio(1, 4)? { u.arbitrary()? } else { 0 },
             tracks_client: u.arbitrary()?,
+            directory_index: 0,
         };
         Ok(Data(command.encode_to_vec().into()))
     }
@@ -119,6 +120,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
                 step: step(u)?,
                 limits_grow: true,
                 compares: true,
+                holds_calls: true,
             })
         }
         6 => Body::EndReuse(EndReuse { digest: digest(u)?, index: u.int_in_range(0..=20)? }),
