@@ -152,7 +152,7 @@ pub enum Operation {
     UndoMigration,
     /// Replaces a machine by a backup from before a migration, during or after the deployment
     RestoreUnmigrated,
-    /// Deploys a migration that would lose a row, with strict checks; may then confirm the loss
+    /// Deploys a migration that would lose a row, or activates it; may then confirm the loss
     RefuseDataLoss,
     /// Uploads, attaches and deletes files, and breaks an upload; may restore an archived state
     Attach,

@@ -12,6 +12,7 @@ mod held_machines;
 mod help_groups;
 mod import;
 mod lifecycle;
+mod losses;
 mod machine;
 mod machine_details;
 mod manual;

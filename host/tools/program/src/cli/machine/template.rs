@@ -28,8 +28,9 @@ use tonic::Code;
 use super::{LIMITS, Setting as LimitValue};
 use crate::cli::{
     lifecycle::replicas,
+    losses::LossOptions,
     many::{MachineReport, Selection, is_prefix},
-    module::{ModuleArgument, losses::LossOptions},
+    module::ModuleArgument,
     rollout::{display, watch},
     rules::setting::setting,
     sql::printable,

@@ -19,11 +19,11 @@ use telegraft_project::describe_effects;
 use telegraft_proto::v1::{DryRunReport, TryModule};
 use tonic::Code;
 
-use super::{
+use super::trial::{NEWER_CHECKS, dry_run_json, request_dry_run};
+use crate::cli::{
     losses::with_loss_refusal,
-    trial::{NEWER_CHECKS, dry_run_json, request_dry_run},
+    many::{MachineReport, Selection},
 };
-use crate::cli::many::{MachineReport, Selection};
 
 /// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,7 +5,6 @@ pub mod client;
 pub mod compiler;
 pub mod dry_runs;
 pub mod examples;
-pub mod losses;
 pub mod pending_work;
 mod rehearsal_verdict;
 pub mod remove;
@@ -34,11 +33,10 @@ use telegraft_proto::v1::{ActivatedModule, ModuleInfo, RolledBack, UploadedModul
 
 use self::{
     compiler::temporary_compiler,
-    losses::LossOptions,
     remove::{PruneArgs, RemoveArgs},
     trial::RehearseArgs,
 };
-use crate::cli::{access::signer, many, pending_upgrade::needs_upgrade, rollout};
+use crate::cli::{access::signer, losses::LossOptions, many, pending_upgrade::needs_upgrade, rollout};
 
 /// `telegraft module`
 #[derive(Subcommand, Debug)]

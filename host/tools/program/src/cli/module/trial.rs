@@ -30,7 +30,7 @@ use tonic::{Code, Streaming};
 
 use super::pending_work;
 use super::rehearsal_verdict::{Expectations, parse_subject, uncompared_writes};
-use crate::cli::call::to_hex;
+use crate::cli::{call::to_hex, losses::with_loss_refusal};
 
 /// Default deadline of a dry run: compiling a large module, and migrating a large state, can each take minutes.
 const DRY_RUN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
@@ -79,7 +79,7 @@ pub async fn dry_run(
 ) -> Result<(), Failure> {
     let report =
         request_dry_run(connection, bytes, TryModule { reuse, allowed_losses, ..TryModule::default() }).await?;
-    let report = super::losses::with_loss_refusal(report);
+    let report = with_loss_refusal(report);
     if output.json {
         output.json(&dry_run_json(&report))?;
     } else {

@@ -24,7 +24,7 @@ use telegraft_proto::{
     v1::{ChangeRollout, ListRollouts, RevertMachines, Rollout, StartRollout, change_rollout::Change, rollout::State},
 };
 
-use crate::cli::module::losses::{DataLossOptions, LossOptions};
+use crate::cli::losses::{DataLossOptions, LossOptions};
 
 /// Default time limit for starting a rollout. The host may have to compile the module first.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
