@@ -88,6 +88,8 @@ impl FaultyCluster {
         let closed = closed_ports.addresses(1).client;
         let folder = site.cluster.folder()?;
         fs::write(folder.join("secrets.key"), "ab".repeat(32))?;
+        // A step that really fails is retried after up to a minute, and keeps a simulated fault's message until then.
+        fs::create_dir(folder.join("backups"))?;
         let acme = if has_acme {
             format!("[tls.acme]\nurl = 'https://{closed}/dir'\ndomains = ['shop.test']\n")
         } else {
