@@ -12,7 +12,8 @@ pub struct SqlRules {
     /// Whether statements may use the list of files. Otherwise it is refused like any other table of the host.
     pub has_file_list: bool,
     /// Whether keys are judged by their row alone. A statement with a long value then cannot write to a table with an
-    /// index on an expression, and a partial index limits the rows that it leaves out too.
+    /// index on an expression, and a partial index limits the rows that it leaves out too. A number in a key counts
+    /// 8 bytes.
     pub limits_rows_with_computed_keys: bool,
     /// Whether CREATE INDEX is refused if it meets a value or a definition that is longer than a key.
     pub indexes_only_short_values: bool,

@@ -14,15 +14,20 @@ use telegraft_ports::cause::LongKey;
 use crate::{
     rules::SqlRules,
     tables::is_without_rowid,
-    vdbe::new_keys::{KeyReader, NUMBER_BYTES, NewKey, RowChange},
+    vdbe::new_keys::{KeyReader, NewKey, RowChange},
 };
 
-/// Maximum length of a key, in bytes. One of the reaches. Decides results.
+/// Maximum length of a key's texts and blobs, in bytes. One of the reaches. Decides results.
+///
+/// Numbers do not count. A write with a short reach is not checked, and can store a key that they would take over the limit.
 pub(crate) const KEY_BYTES_MAX: i32 = 8 << 10;
 const BYTES_MAX: usize = KEY_BYTES_MAX.unsigned_abs() as usize;
 
 /// Bytes of a key that are compared for one step. A search compares the key with about ten others. Decides results.
 const KEY_BYTES_PER_STEP: u64 = 256;
+
+/// What a number or a NULL adds to the cost of a key, in bytes. Decides results.
+const NUMBER_BYTES: usize = 8;
 
 /// Length of a row, in bytes, up to which its keys cost nothing, if they can be computed.
 const KEYS_FREE_BYTES: usize = 1 << 10;
@@ -53,8 +58,8 @@ struct Index {
 }
 
 impl Index {
-    fn key_bytes<'v>(&self, value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>) -> usize {
-        self.columns.iter().map(|column| value_bytes(value(*column))).sum()
+    fn key_bytes(&self, column_bytes: impl Fn(i32) -> usize) -> usize {
+        self.columns.iter().copied().map(column_bytes).sum()
     }
 }
 
@@ -117,9 +122,9 @@ impl Keys {
         let Some(table_keys) = self.tables.get(table) else { return 0 };
         // Keys that cannot be computed count as the longest allowed.
         let opaque_bytes = table_keys.opaque_indexes.len() * BYTES_MAX;
-        let computed_bytes: usize = table_keys.indexes.iter().map(|index| index.key_bytes(&value)).sum();
-        let row_bytes: usize =
-            if table_keys.is_without_rowid { (0..columns).map(|i| value_bytes(value(i))).sum() } else { 0 };
+        let column_bytes = |column| value(column).ok().and_then(text_bytes).unwrap_or(NUMBER_BYTES);
+        let computed_bytes: usize = table_keys.indexes.iter().map(|index| index.key_bytes(column_bytes)).sum();
+        let row_bytes: usize = if table_keys.is_without_rowid { (0..columns).map(column_bytes).sum() } else { 0 };
         (opaque_bytes + computed_bytes + row_bytes) as u64 / KEY_BYTES_PER_STEP
     }
 }
@@ -146,6 +151,8 @@ impl KeyCheck {
     ) -> Option<LongKey> {
         let table_keys = keys.tables.get(table)?;
         let value = |column| row.get_new_column_value(column);
+        let number_bytes = if self.reader.is_some() { 0 } else { NUMBER_BYTES };
+        let column_bytes = |column| value(column).ok().and_then(text_bytes).unwrap_or(number_bytes);
         let max = BYTES_MAX as u64;
         if self.reader.is_none()
             && let Some(index) = table_keys.opaque_indexes.first()
@@ -154,8 +161,8 @@ impl KeyCheck {
         }
         if table_keys.is_without_rowid {
             // A virtual column is not stored, and cannot be read here.
-            let stored_values = (0..row.get_column_count()).map(value).filter(Result::is_ok);
-            let bytes: usize = stored_values.map(value_bytes).sum();
+            let stored_values = (0..row.get_column_count()).filter_map(|column| value(column).ok());
+            let bytes: usize = stored_values.map(|value| text_bytes(value).unwrap_or(number_bytes)).sum();
             if bytes > BYTES_MAX {
                 return Some(LongKey::Row { table: table.to_owned(), bytes: bytes as u64, max });
             }
@@ -163,9 +170,10 @@ impl KeyCheck {
         let key = match &mut self.reader {
             Some(reader) => {
                 let complete_indexes = table_keys.indexes.iter().filter(|index| !index.is_partial);
-                long_key_in_columns(complete_indexes, value).or_else(|| table_keys.long_computed_key(change, reader))
+                long_key_in_columns(complete_indexes, column_bytes)
+                    .or_else(|| table_keys.long_computed_key(change, reader))
             }
-            None => long_key_in_columns(table_keys.indexes.iter(), value),
+            None => long_key_in_columns(table_keys.indexes.iter(), column_bytes),
         }?;
         Some(LongKey::Index { index: key.index, table: table.to_owned(), bytes: key.bytes as u64, max })
     }
@@ -187,18 +195,16 @@ pub(crate) fn refuse_new_index(key_bytes: usize) -> Option<String> {
 }
 
 /// The first key of a row in these indexes that is too long.
-fn long_key_in_columns<'i, 'v>(
+fn long_key_in_columns<'i>(
     indexes: impl Iterator<Item = &'i Index>,
-    value: impl Fn(i32) -> rusqlite::Result<ValueRef<'v>>,
+    column_bytes: impl Fn(i32) -> usize,
 ) -> Option<NewKey> {
-    let mut keys = indexes.map(|index| (index, index.key_bytes(&value)));
+    let mut keys = indexes.map(|index| (index, index.key_bytes(&column_bytes)));
     let (index, bytes) = keys.find(|(_, bytes)| *bytes > BYTES_MAX)?;
     Some(NewKey { index: index.name.clone(), bytes })
 }
 
-fn value_bytes(value: rusqlite::Result<ValueRef<'_>>) -> usize {
-    match value {
-        Ok(ValueRef::Text(bytes) | ValueRef::Blob(bytes)) => bytes.len(),
-        _ => NUMBER_BYTES,
-    }
+/// The length of a text or a blob; `None` for a number or a NULL.
+fn text_bytes(value: ValueRef<'_>) -> Option<usize> {
+    value.as_bytes().ok().map(<[u8]>::len)
 }

@@ -18,9 +18,6 @@ use rusqlite::Connection;
 use super::{Instruction, Program, Vdbe, op, optional_text};
 use crate::internals::sys;
 
-/// What a value counts in a key unless it is a text or a blob, in bytes.
-pub(crate) const NUMBER_BYTES: usize = 8;
-
 /// A connection, for its own pre-update hook.
 #[derive(Clone, Copy)]
 pub(crate) struct HookConnection(*const sys::sqlite3);
@@ -86,7 +83,7 @@ impl KeyReader {
                 let index = optional_text(key.index)?;
                 (key, index, slice::from_raw_parts(key.record, key.record_bytes.unsigned_abs() as usize))
             };
-            let bytes = column_lengths(record, key.column_count).map(|length| length.unwrap_or(NUMBER_BYTES)).sum();
+            let bytes = key_bytes(record, key.column_count);
             (bytes > bytes_max).then(|| NewKey { index: index.to_string_lossy().into_owned(), bytes })
         })
     }
@@ -160,20 +157,19 @@ impl SortedKeys {
             }
             slice::from_raw_parts(register.value.cast::<u8>(), register.length.unsigned_abs() as usize)
         };
-        let bytes = column_lengths(record, self.column_count).flatten().sum();
+        let bytes = key_bytes(record, self.column_count);
         self.longest_bytes.set(self.longest_bytes.get().max(bytes));
     }
 
-    /// The most bytes of texts and blobs in one key. Numbers do not count, because a write with a short reach can store
-    /// a key that they would take over the limit.
+    /// The most bytes of texts and blobs in one key.
     pub(crate) fn longest_bytes(&self) -> usize {
         self.longest_bytes.get()
     }
 }
 
-/// The length of each of a record's first columns; `None` for one that is neither a text nor a blob. They follow from
-/// its header (<https://www.sqlite.org/fileformat2.html#record_format>).
-fn column_lengths(record: &[u8], column_count: c_int) -> impl Iterator<Item = Option<usize>> {
+/// The length of the texts and blobs in a record's first columns. It follows from the record's header
+/// (<https://www.sqlite.org/fileformat2.html#record_format>).
+fn key_bytes(record: &[u8], column_count: c_int) -> usize {
     /// The serial type of an empty blob. Each byte of a blob or a text adds two.
     const EMPTY_BLOB: usize = 12;
     // The header is a list of numbers, each of which ends with a byte whose highest bit is clear.
@@ -181,5 +177,5 @@ fn column_lengths(record: &[u8], column_count: c_int) -> impl Iterator<Item = Op
     let numbers = numbers.map(|bytes| bytes.iter().fold(0, |number, byte| (number << 7) | usize::from(byte & 0x7f)));
     // The first number is the header's length.
     let serial_types = numbers.skip(1).take(column_count.unsigned_abs() as usize);
-    serial_types.map(|serial_type| serial_type.checked_sub(EMPTY_BLOB).map(|twice| twice / 2))
+    serial_types.map(|serial_type| serial_type.saturating_sub(EMPTY_BLOB) / 2).sum()
 }

@@ -17,12 +17,9 @@ use super::{
     statement::Statement,
 };
 
-/// The most that a column of a key takes beyond the bytes of a text or a blob: a number, and its part of the header.
-const COLUMN_OVERHEAD_BYTES: usize = 9;
-
 /// Hears of the keys that a connection computes.
 pub struct KeyGauge {
-    /// The length of the longest key since the last reading, with the overhead of its columns and of a row id.
+    /// The length of the longest key since the last reading.
     longest_bytes: Arc<AtomicUsize>,
 }
 
@@ -34,7 +31,7 @@ impl KeyGauge {
         let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
         let registered = conn.create_scalar_function("key_bytes", -1, flags, move |call| {
             let bytes: usize = (0..call.len()).map(|term| call.get_raw(term).as_bytes().map_or(0, <[u8]>::len)).sum();
-            noted_bytes.fetch_max(bytes + (call.len() + 1) * COLUMN_OVERHEAD_BYTES, Relaxed);
+            noted_bytes.fetch_max(bytes, Relaxed);
             Ok(u32::try_from(bytes).unwrap())
         });
         registered.unwrap();
