@@ -1,5 +1,7 @@
 //! Splits the definition of a schema object into parts that can be compared.
 
+use std::{collections::BTreeSet, mem};
+
 use crate::{
     cost::tokens::{Token, Tokens},
     names::quote,
@@ -8,13 +10,50 @@ use crate::{
 /// The columns, the constraints and the options of a CREATE TABLE, each [normalized](normalized_definition).
 #[must_use]
 pub fn table_parts(sql: &str) -> Vec<String> {
+    split_table(sql).into_iter().map(|part| spell(part.into_iter())).collect()
+}
+
+/// The CHECK constraints of a CREATE TABLE, and the collations of its columns, which no pragma lists. Each is
+/// [normalized](normalized_definition), and is the same whether a column or the table declares it.
+#[must_use]
+pub fn checks_and_collations(sql: &str) -> BTreeSet<String> {
+    let mut clauses = BTreeSet::new();
+    for part in split_table(sql) {
+        let mut rest = &part[..];
+        while let [first, others @ ..] = rest {
+            let mut length = first_length(rest);
+            if first.is("check") {
+                length += first_length(others);
+                clauses.insert(spell(rest[..length].iter().cloned()));
+            } else if first.is("collate")
+                && let Some(name) = others.first().and_then(Token::name).filter(|name| name != "binary")
+            {
+                clauses.insert(format!("{} collate {name}", spell(part.iter().take(1).cloned())));
+            }
+            rest = &rest[length..];
+        }
+    }
+    clauses
+}
+
+/// The number of tokens up to the parenthesis that closes the first one; 1 if that is no parenthesis.
+fn first_length(tokens: &[Token<'_>]) -> usize {
+    let mut depth = 0;
+    let end = tokens.iter().position(|token| {
+        depth += i32::from(*token == Token::Sign(b'(')) - i32::from(*token == Token::Sign(b')'));
+        depth <= 0
+    });
+    end.map_or(tokens.len(), |end| end + 1)
+}
+
+fn split_table(sql: &str) -> Vec<Vec<Token<'_>>> {
     let mut parts = Vec::new();
     let mut part = Vec::new();
     let mut depth = 0_usize;
     for token in Tokens::new(sql).skip_while(|token| *token != Token::Sign(b'(')).skip(1) {
         match token {
             Token::Sign(b',' | b')') if depth == 0 => {
-                parts.push(spell(part.drain(..)));
+                parts.push(mem::take(&mut part));
                 continue;
             }
             Token::Sign(b'(') => depth += 1,
@@ -24,7 +63,7 @@ pub fn table_parts(sql: &str) -> Vec<String> {
         part.push(token);
     }
     if !part.is_empty() {
-        parts.push(spell(part.into_iter()));
+        parts.push(part);
     }
     parts
 }

@@ -123,7 +123,7 @@ pub use compact::{CompactionOutcome, compact};
 pub use connection::{CallEnd, Database};
 pub use continuity::Continuity;
 pub use cost::{offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
-pub use definition_parts::{normalized_definition, table_parts};
+pub use definition_parts::{checks_and_collations, normalized_definition, table_parts};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD_ADVICE, SqlEnd, database_lost, fault, is_guest_error};
 pub use file_uses::FileUse;

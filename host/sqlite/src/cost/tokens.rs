@@ -39,7 +39,7 @@ impl Token<'_> {
     }
 
     /// The token in lower case, if it can be a name or a keyword.
-    pub(super) fn name(&self) -> Option<String> {
+    pub(crate) fn name(&self) -> Option<String> {
         match self {
             Token::Word(word) if word.starts_with(|first: char| first.is_ascii_digit()) => None,
             Token::Word(word) => Some(word.to_ascii_lowercase()),

@@ -1,11 +1,12 @@
 //! Compares the schema of a file with the one that a module's migrations create. Two programs spell the same table
-//! differently, so tables are compared by what SQLite says of their columns and keys. That leaves out CHECK constraints
-//! and collations.
+//! differently, so tables are compared by what SQLite says of their columns and keys. CHECK constraints and collations
+//! are taken from the definitions.
 
 use std::collections::BTreeMap;
 
 use rusqlite::Connection;
 use telegraft_ports::MachineFault;
+use telegraft_sqlite::checks_and_collations;
 
 use super::source::{SourceObject, objects};
 use crate::{state::schema::host_sql, trial::guest_tables::MIGRATIONS_TABLE};
@@ -51,7 +52,9 @@ impl SchemaShape {
             for object in objects(conn)?.into_iter().filter(is_compared) {
                 let parts = if object.kind == "table" {
                     let part = |row: &rusqlite::Row<'_>| Ok((normalized(&row.get::<_, String>(0)?), row.get(1)?));
-                    select.query_map([&object.name], part)?.collect::<Result<_, _>>()?
+                    let mut parts: Vec<Part> = select.query_map([&object.name], part)?.collect::<Result<_, _>>()?;
+                    parts.extend(checks_and_collations(&object.sql).into_iter().map(|clause| (clause.clone(), clause)));
+                    parts
                 } else {
                     vec![(normalized(&object.sql), object.sql.split_whitespace().collect::<Vec<_>>().join(" "))]
                 };
@@ -141,6 +144,18 @@ mod tests {
             "b" bigint DEFAULT NULL, UNIQUE ("A"), FOREIGN KEY ("b") REFERENCES "T" ("id")); CREATE INDEX "i" ON "T" ("b");
             CREATE TABLE more(x)"#;
         assert_eq!(differences(module, file), [""; 0]);
+    }
+
+    #[test]
+    fn checks_and_collations_count_wherever_they_are_declared() {
+        let module = "CREATE TABLE t(a TEXT COLLATE NOCASE, b CHECK (b IN (1, 2)), c CHECK (c COLLATE RTRIM <> ''))";
+        let respelled = r#"CREATE TABLE t("A" TEXT collate "nocase", b COLLATE BINARY, c,
+            CHECK (c collate rtrim<>''), CONSTRAINT few CHECK ("b" in (1,2)))"#;
+        assert_eq!(differences(module, respelled), [""; 0]);
+        assert_eq!(
+            differences(module, "CREATE TABLE t(a TEXT, b CHECK (b IN (1, 3)), c CHECK (c COLLATE RTRIM <> ''))"),
+            ["t: only the module has a collate nocase and check(b in(1, 2)); only the file has check(b in(1, 3))"]
+        );
     }
 
     #[test]
