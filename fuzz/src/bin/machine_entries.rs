@@ -104,6 +104,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
                 prunes: true,
                 returns: u.ratio(1, 4)?,
                 expected_index: u.ratio(1, 8)?.then_some(0),
+                has_failed_trial: u.ratio(1, 8)?,
             })
         }
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),
@@ -121,6 +122,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
                 limits_grow: true,
                 compares: true,
                 holds_calls: true,
+                has_failed_trial: u.ratio(1, 8)?,
             })
         }
         6 => Body::EndReuse(EndReuse { digest: digest(u)?, index: u.int_in_range(0..=20)? }),

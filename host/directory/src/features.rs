@@ -146,6 +146,8 @@ pub enum ClusterFeature {
     UncoveredLimits,
     /// A rollout records the losses that it accepts.
     RolloutLosses,
+    /// A migration that has failed on the gate's copy never takes effect.
+    FailedTrials,
     /// Modules may import `cancellation`.
     CallCancellation,
     /// The directory's log, and no clock, decides whether a machine got its name before a module's drop.
@@ -219,6 +221,7 @@ impl ClusterFeature {
             Self::JsonCalls
             | Self::ArchivedOutcomes
             | Self::RolloutLosses
+            | Self::FailedTrials
             | Self::CallCancellation
             | Self::OrderedDrops
             | Self::RollbackHolds

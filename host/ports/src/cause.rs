@@ -475,6 +475,11 @@ pub enum Cause {
         if *is_of_caller { "of this caller" } else { "of all callers" }
     )]
     TooManyClients { max: u64, is_of_caller: bool },
+    #[error(
+        "the migration has failed on a copy but not on the machine, so its losses are unknown and nothing was changed: \
+         repeat the command"
+    )]
+    FailedTrial,
 }
 
 fn activations(number: u64) -> &'static str {
@@ -549,6 +554,7 @@ impl Cause {
             | Self::RandomNames
             | Self::ActivatedMeanwhile { .. }
             | Self::LateStep
+            | Self::FailedTrial
             | Self::BadFileUse(_)
             | Self::BadReply(_)
             | Self::AttemptTooOld
@@ -655,6 +661,7 @@ impl Cause {
             Self::AttemptInFuture { .. } => "ATTEMPT_IN_FUTURE",
             Self::RequestForgotten { .. } => "REQUEST_FORGOTTEN",
             Self::TooManyClients { .. } => "TOO_MANY_CLIENTS",
+            Self::FailedTrial => "FAILED_TRIAL",
         }
     }
 

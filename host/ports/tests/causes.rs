@@ -211,7 +211,8 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::AttemptTooOld => vec![Cause::AttemptInFuture { ahead_ms: 3_000 }],
         Cause::AttemptInFuture { .. } => vec![Cause::RequestForgotten { request: 3, highest: 17 }],
         Cause::RequestForgotten { .. } => vec![Cause::TooManyClients { max: 100_000, is_of_caller: true }],
-        Cause::TooManyClients { .. } => Vec::new(),
+        Cause::TooManyClients { .. } => vec![Cause::FailedTrial],
+        Cause::FailedTrial => Vec::new(),
     }
 }
 

@@ -230,7 +230,12 @@ impl SqliteMachine {
         let result = result.and_then(|reply| {
             let outcome = work.outcome_of_success(batch, reply)?;
             self.core.release_files(batch, body)?;
-            Ok((outcome, self.core.take_outputs(batch, command).inspect_err(log_refused_outputs)?))
+            let outputs = self.core.take_outputs(batch, command).inspect_err(log_refused_outputs)?;
+            // This comes last, because any other reason says more.
+            if has_failed_trial(body) && batch.meta().activated == index {
+                return Err(Cause::FailedTrial.into());
+            }
+            Ok((outcome, outputs))
         });
         match result {
             Ok((outcome, outputs)) => {
@@ -354,6 +359,15 @@ impl SqliteMachine {
     fn check_references(&self) -> Result<(), CallAbort> {
         if self.core.database()?.violates_foreign_keys() { Err(Cause::DeferredForeignKey.into()) } else { Ok(()) }
     }
+}
+
+/// Whether the entry changes the module, although its migration has failed on the gate's copy.
+fn has_failed_trial(body: &Body) -> bool {
+    matches!(
+        body,
+        Body::Activate(Activate { has_failed_trial: true, .. })
+            | Body::Rollback(Rollback { has_failed_trial: true, .. })
+    )
 }
 
 /// Says in the module's log where the entry's alarms and calls have exceeded a limit.

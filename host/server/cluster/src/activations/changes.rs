@@ -269,8 +269,12 @@ impl ResolvedMachine {
             let clearance = self.pass_gate(&change, timeout).await?;
             // A reservation may end during a long trial.
             self.readiness.reserve_space(&self.reader, &digest.0, &module.name, module.schema, timeout).await?;
-            let compared_index = has_expectations.then_some(clearance.activated_index);
-            match propose(Activate { expected_index: expected_index.or(compared_index), ..entry.clone() }).await {
+            let cleared_entry = Activate {
+                expected_index: expected_index.or(has_expectations.then_some(clearance.activated_index)),
+                has_failed_trial: clearance.has_failed_trial,
+                ..entry.clone()
+            };
+            match propose(cleared_entry).await {
                 Err(refusal)
                     if refusal.is_rejection(&Rejected::ActivatedMeanwhile { at: 0, expected: 0 })
                         && expected_index.is_none()
@@ -283,14 +287,15 @@ impl ResolvedMachine {
         }
     }
 
-    /// Passes the gate for a `rollback` that this host has planned. Returns the work that it hands over.
+    /// Passes the gate for a `rollback` that this host has planned, and notes in it whether its trial has failed. Returns
+    /// the work that it hands over.
     ///
     /// # Errors
     ///
     /// See [`Self::pass_gate`].
     pub async fn pass_gate_back(
         &self,
-        rollback: &Rollback,
+        rollback: &mut Rollback,
         allowed_losses: &[String],
         timeout: Option<Duration>,
     ) -> Result<Option<PendingWork>, Refusal> {
@@ -310,7 +315,9 @@ impl ResolvedMachine {
         let Ok(digest) = Digest::try_from(&*rollback.digest) else { return Ok(None) };
         let Some(module) = self.module(digest)? else { return Ok(None) };
         let change = ModuleChange { module: &module, returns: true, allowed_losses };
-        Ok(self.pass_gate(&change, timeout).await?.pending_work)
+        let clearance = self.pass_gate(&change, timeout).await?;
+        rollback.has_failed_trial = clearance.has_failed_trial;
+        Ok(clearance.pending_work)
     }
 
     /// Prepares a rollback from the module `from_digest`, or from the active one if that is empty. With `discard`, it

@@ -46,9 +46,11 @@ pub struct Clearance {
     pub activated_index: Index,
     /// The work that the module takes over from one of another name.
     pub pending_work: Option<PendingWork>,
-    /// Why the migration has failed on the copy. It then loses nothing. The machine rejects its entry likewise, which
-    /// operators can have explained.
+    /// Why the migration has failed on the copy. The machine rejects its entry likewise, which operators can have
+    /// explained.
     pub rejection: Option<Rejection>,
+    /// Whether the machine must reject the entry even if the migration succeeds there, because its losses are unknown.
+    pub has_failed_trial: bool,
 }
 
 impl ResolvedMachine {
@@ -83,6 +85,7 @@ impl ResolvedMachine {
                 report.init_runs = tried.activation.init_runs;
                 report.data_losses = tried.data_losses;
                 clearance.rejection = tried.activation.refused;
+                clearance.has_failed_trial = clearance.rejection.is_some() && !is_allowed(allowed_losses, NOT_TRIED);
             }
         }
 

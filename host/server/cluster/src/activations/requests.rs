@@ -162,8 +162,8 @@ pub async fn roll_back(
     let RollbackModule { machine: machine_name, discard_since_activation, from_digest, allowed_losses } = request;
     machine.check_not_halted()?;
     let accepted = describe_allowed_losses(&allowed_losses)?;
-    let (to, rollback) = machine.plan_rollback(&from_digest, discard_since_activation, requester.timeout).await?;
-    let pending_work = machine.pass_gate_back(&rollback, &allowed_losses, requester.timeout).await?;
+    let (to, mut rollback) = machine.plan_rollback(&from_digest, discard_since_activation, requester.timeout).await?;
+    let pending_work = machine.pass_gate_back(&mut rollback, &allowed_losses, requester.timeout).await?;
     let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
     let detail = format!("to {}{discards}{accepted}", machine.module_label(to)?);
     // The trial may have taken longer than a write may.

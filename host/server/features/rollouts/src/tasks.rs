@@ -178,12 +178,12 @@ impl Worker {
         let body = if let Some(back) = rollout.back {
             let back =
                 WayBack { discards: back.discards && rollout.spared.binary_search(&machine.group.id).is_err(), ..back };
-            let rollback = rollback_entry(machine, &module, back)?;
+            let mut rollback = rollback_entry(machine, &module, back)?;
             if machine.reader.active().is_some_and(|active| active.record.digest.0 == *module.digest) {
                 machine.readiness.compile_for_rollback(&machine.reader, &rollback.digest, Some(TASK_TIME_MAX)).await;
                 // The step leaves a machine alone that has got the module in another way.
                 if step.of_all || read_blocking(|| machine.reader.is_activated_by(&step))? {
-                    pending_work = machine.pass_gate_back(&rollback, &rollout.allowed_losses, None).await?;
+                    pending_work = machine.pass_gate_back(&mut rollback, &rollout.allowed_losses, None).await?;
                 }
             }
             Body::Rollback(Rollback { step: Some(step), ..rollback })
@@ -198,7 +198,8 @@ impl Worker {
             if let Some(reply) = reserve_space(machine, &module).await {
                 return Ok(reply);
             }
-            pending_work = pass_gate(machine, rollout).await?.pending_work;
+            let clearance = pass_gate(machine, rollout).await?;
+            pending_work = clearance.pending_work;
             // A reservation may end during a long trial.
             if let Some(reply) = reserve_space(machine, &module).await {
                 return Ok(reply);
@@ -209,6 +210,7 @@ impl Worker {
             Body::Activate(Activate {
                 step: Some(step),
                 returns: rollout.returns,
+                has_failed_trial: clearance.has_failed_trial,
                 ..activation_entry(&machine.host, digest, module.reuse, machine.host.initial_limits())
             })
         };

@@ -352,9 +352,12 @@ impl WriteRouter {
         command.origin = if has_origin { self.origin } else { 0 };
         let orders_drops = has_origin && directory.supports(ClusterFeature::OrderedDrops);
         command.directory_index = if orders_drops { directory.index } else { 0 };
-        if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
-            &mut command.body
+        if let Some(
+            Body::Activate(Activate { limits_grow, has_failed_trial, .. })
+            | Body::Rollback(Rollback { limits_grow, has_failed_trial, .. }),
+        ) = &mut command.body
         {
+            *has_failed_trial &= directory.supports(ClusterFeature::FailedTrials);
             // `limits_grow` and `origin` begin at the same feature level.
             *limits_grow = has_origin;
         }
