@@ -539,7 +539,7 @@ impl Database {
         self.policy.call.entry.begin(stamp);
         self.call = Some(CallState::new(limits, stamp.time_us));
         if let Some(trace) = &self.trace {
-            trace.replace_with(|last| Trace { extra_statements: last.extra_statements, ..Trace::default() });
+            trace.replace_with(|last| Trace { whole_bytes_max: last.whole_bytes_max, ..Trace::default() });
         }
     }
 
@@ -549,9 +549,9 @@ impl Database {
         self.trace = Some(RefCell::default());
     }
 
-    /// Like [`Self::begin_trace`], and keeps the first `statements` of a call too.
-    pub fn begin_long_trace(&mut self, statements: usize) {
-        self.trace = Some(RefCell::new(Trace { extra_statements: statements, ..Trace::default() }));
+    /// Like [`Self::begin_trace`], but keeps whole statements without their results, up to `bytes_max` together.
+    pub fn begin_whole_trace(&mut self, bytes_max: usize) {
+        self.trace = Some(RefCell::new(Trace { whole_bytes_max: Some(bytes_max), ..Trace::default() }));
     }
 
     /// Stops tracing, and returns the trace of the newest call.

@@ -33,8 +33,10 @@ pub struct Trace {
     pub statement_count: u64,
     /// The events, the calls and the changes of alarms that were accepted. Their own bounds limit them.
     pub outputs: Vec<Output>,
-    /// Number of statements that are kept of each end, beyond the usual ones.
-    pub(crate) extra_statements: usize,
+    /// If set, `statements` has the first ones, whole and without their results, up to this many bytes together.
+    pub(crate) whole_bytes_max: Option<usize>,
+    /// The bytes of all statements, if `whole_bytes_max` is set.
+    pub(crate) whole_bytes: usize,
 }
 
 /// A statement of a guest, and its result.
@@ -71,6 +73,9 @@ impl Trace {
         steps: u64,
     ) {
         self.statement_count += 1;
+        if let Some(bytes_max) = self.whole_bytes_max {
+            return self.add_whole(sql, params, bytes_max);
+        }
         let mut traced = TracedStatement {
             number: self.statement_count,
             sql: truncate_text(sql, TEXT_BYTES_MAX).to_owned(),
@@ -87,11 +92,27 @@ impl Trace {
             }
             Err(end) => traced.error = Some(truncate_text(&error_text(end), TEXT_BYTES_MAX).to_owned()),
         }
-        let each_end = STATEMENTS_EACH_END + self.extra_statements;
-        if self.statements.len() == 2 * each_end {
-            self.statements.remove(each_end);
+        if self.statements.len() == 2 * STATEMENTS_EACH_END {
+            self.statements.remove(STATEMENTS_EACH_END);
         }
         self.statements.push_back(traced);
+    }
+
+    fn add_whole(&mut self, sql: &str, params: &[Value], bytes_max: usize) {
+        let param_bytes = params.iter().map(|value| match value {
+            Value::Text(text) => text.len(),
+            Value::Blob(blob) => blob.len(),
+            _ => 0,
+        });
+        self.whole_bytes += size_of::<TracedStatement>() + sql.len() + size_of_val(params) + param_bytes.sum::<usize>();
+        if self.whole_bytes <= bytes_max {
+            self.statements.push_back(TracedStatement {
+                number: self.statement_count,
+                sql: sql.to_owned(),
+                params: params.to_vec(),
+                ..TracedStatement::default()
+            });
+        }
     }
 }
 

@@ -6,29 +6,40 @@
 //! before it runs, which tells their statements apart. These migrations may run in any order that gives the same
 //! schema as their list, apart from the order of columns.
 
-use std::{cell::Cell, collections::BTreeMap, path::Path};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
-use telegraft_ports::{CallAbort, MachineFault};
+use telegraft_ports::{CallAbort, MachineFault, truncate_text};
 use telegraft_proto::v1::{EditedMigration, edited_migration::Kind};
 use telegraft_sqlite::{Database, Trace, Value, on_large_stack};
 use telegraft_wasm::{Context, Guest, GuestRequest, PreparedModule};
 
 use super::{
-    guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE, all_migration_names},
+    guest_tables::{BACKFILL_TABLES, MIGRATIONS_TABLE},
     schema_parts::SchemaParts,
     setup::{StopCheck, TrialError, TrialFolder, check_not_stopped},
     value_text::literal,
 };
 use crate::state::{active::ActiveModule, schema};
 
-/// Maximum number of statements of a call that are compared, and of migrations that are told apart.
-const STATEMENTS_MAX: usize = 2_000;
+/// Maximum size of the statements of a call, with their parameters, in MiB. A comparison has them in memory.
+const STATEMENTS_MEBIBYTES_MAX: usize = 16;
+/// Maximum number of migrations without names that are told apart.
 const MIGRATIONS_MAX: u32 = 500;
+/// Maximum length of a statement in a report, in bytes.
+const SHOWN_BYTES_MAX: usize = 4 << 10;
+/// Number of bytes of a longer statement that are shown before its first difference.
+const CONTEXT_BYTES: usize = 100;
 
 /// A statement of `init` that may change something.
 #[derive(Clone)]
 struct Statement {
     sql: String,
+    /// What is compared of `sql`.
+    bare_sql: String,
     params: Vec<Value>,
     /// The number of its migration, if that has a name.
     migration: Option<u32>,
@@ -36,7 +47,7 @@ struct Statement {
 
 impl Statement {
     fn has_text_of(&self, other: &Self) -> bool {
-        is_same(&self.sql, &other.sql)
+        self.bare_sql == other.bare_sql
     }
 
     fn repeats(&self, other: &Self) -> bool {
@@ -62,18 +73,15 @@ struct Statements {
     list: Vec<Statement>,
     /// The names of the migrations that it has recorded, by their numbers.
     names: BTreeMap<u32, String>,
-    /// Whether `list` has all statements.
-    are_complete: bool,
-    /// Whether the call has succeeded. `names` then has all names, even if `list` is cut off.
+    /// Whether the call has succeeded. Otherwise `list` and `names` end early.
     has_succeeded: bool,
 }
 
 impl Statements {
     fn from_trace(trace: Trace, has_succeeded: bool) -> Self {
-        let are_complete = has_succeeded && trace.statement_count <= STATEMENTS_MAX as u64;
-        let mut statements = Self { are_complete, has_succeeded, ..Self::default() };
+        let mut statements = Self { has_succeeded, ..Self::default() };
         let mut migration = None;
-        for traced in trace.statements.into_iter().take(STATEMENTS_MAX) {
+        for traced in trace.statements {
             let is_select = traced.sql.trim_start().get(..6).is_some_and(|word| word.eq_ignore_ascii_case("select"));
             if traced.sql.contains(MIGRATIONS_TABLE) {
                 if let [_, Value::Integer(number), Value::Text(name)] = &traced.params[..]
@@ -83,7 +91,8 @@ impl Statements {
                     migration = Some(number);
                 }
             } else if !is_select {
-                statements.list.push(Statement { sql: traced.sql, params: traced.params, migration });
+                let bare_sql = without_spaces_and_comments(&traced.sql);
+                statements.list.push(Statement { sql: traced.sql, bare_sql, params: traced.params, migration });
             }
         }
         statements
@@ -128,7 +137,9 @@ impl Statements {
 
     /// Whether the migrations without a name have all statements of the migration `number` of `other`.
     fn has_unnamed_copy(&self, other: &Self, number: u32) -> bool {
-        let has = |statement: &Statement| self.list.iter().any(|own| own.migration.is_none() && own.repeats(statement));
+        let key = |one: &Statement| (one.bare_sql.clone(), one.params.iter().map(literal).collect::<Vec<_>>());
+        let unnamed: BTreeSet<_> = self.list.iter().filter(|own| own.migration.is_none()).map(key).collect();
+        let has = |statement: &Statement| unnamed.contains(&key(statement));
         other.of_migration(number).next().is_some() && other.of_migration(number).all(has)
     }
 
@@ -162,7 +173,7 @@ fn first_differing_text(was: &Statements, is: &Statements) -> Option<usize> {
     let place = was.list.iter().zip(&is.list).take_while(|(one, other)| one.has_text_of(other)).count();
     let sides = [was, is];
     let are_equal = sides.iter().all(|side| side.list.len() == place);
-    let is_cut_off_before_a_difference = sides.iter().any(|side| side.list.len() == place && !side.are_complete);
+    let is_cut_off_before_a_difference = sides.iter().any(|side| side.list.len() == place && !side.has_succeeded);
     (!are_equal && !is_cut_off_before_a_difference).then_some(place)
 }
 
@@ -262,14 +273,9 @@ impl<'a> MigrationComparison<'a> {
             }
             database => {
                 let has_succeeded = was.has_succeeded;
-                (database, Statements { are_complete: true, has_succeeded, ..Statements::default() })
+                (database, Statements { has_succeeded, ..Statements::default() })
             }
         };
-        if !was.are_complete {
-            // These statements would follow some that are cut off.
-            rest.list.clear();
-            rest.are_complete = false;
-        }
         // What a new machine runs.
         let (list_database, mut is) = self.trace_init(self.empty_database()?, candidate, None)?;
         if let Some(missing) = is.first_missing(schema, recorded.range(..=applied), &active_names) {
@@ -285,13 +291,13 @@ impl<'a> MigrationComparison<'a> {
         {
             return Ok(FirstEdit { migration: Some(difference), parameters: None });
         }
-        if is_reordered && !is.are_complete {
-            // The statements that are cut off would belong somewhere in the middle.
+        if is_reordered && !is.has_succeeded {
+            // The statements that have not run would belong somewhere in the middle.
             return Ok(FirstEdit::default());
         }
         let old_count = was.list.len();
         was.list.extend_from_slice(&rest.list);
-        was.are_complete = rest.are_complete;
+        was.has_succeeded = rest.has_succeeded;
         // Parameters may be random, and are then equal only if all statements before them are. In another order, the
         // work of backfills comes at other places too.
         let comparable_count = if is_reordered { 0 } else { old_count };
@@ -317,11 +323,12 @@ impl<'a> MigrationComparison<'a> {
         let runs_twice = rest.list.first().is_some_and(|next| displaced.iter().any(|one| one.repeats(next)));
         let has_moved = displaced.first().is_some_and(|first| is.list.iter().skip(place).any(|one| one.repeats(first)));
         let kind = if runs_twice && has_moved { Kind::Displaced } else { Kind::Unspecified };
+        let [old_text, new_text] = excerpts(&text(&was, old_number), &text(&is, new_number));
         let edited = Some(EditedMigration {
             number: number.min(applied),
             name: was.names.get(&number.min(applied)).cloned().unwrap_or_default(),
-            was: text(&was, old_number),
-            is: text(&is, new_number),
+            was: old_text,
+            is: new_text,
             kind: kind.into(),
         });
         Ok(match text_place {
@@ -407,23 +414,29 @@ impl<'a> MigrationComparison<'a> {
         database: Box<Database>,
         module: &PreparedModule,
         from_schema: Option<u32>,
-    ) -> Result<(Option<Box<Database>>, Statements), MachineFault> {
-        on_large_stack(|| self.trace_init_on_this_stack(database, module, from_schema))
+    ) -> Result<(Option<Box<Database>>, Statements), TrialError> {
+        let (database, trace, has_succeeded) =
+            on_large_stack(|| self.trace_init_on_this_stack(database, module, from_schema))?;
+        if has_succeeded && (trace.statements.len() as u64) < trace.statement_count {
+            return Err(TrialError::LongMigrations { mebibytes_max: STATEMENTS_MEBIBYTES_MAX });
+        }
+        Ok((database, Statements::from_trace(trace, has_succeeded)))
     }
 
+    /// Returns the database, the trace, and whether the call has succeeded.
     fn trace_init_on_this_stack(
         &self,
         mut database: Box<Database>,
         module: &PreparedModule,
         from_schema: Option<u32>,
-    ) -> Result<(Option<Box<Database>>, Statements), MachineFault> {
+    ) -> Result<(Option<Box<Database>>, Trace, bool), MachineFault> {
         let limits = self.active.limits;
         let context = Context { index: 1, time_us: 1, entropy: (1, 1) };
         let mut guest = match Guest::instantiate(module, limits.into(), self.active.label.clone(), None) {
             Ok(guest) => guest,
-            Err(ended) => return ended.into_rejection().map(|_| (None, Statements::default())),
+            Err(ended) => return ended.into_rejection().map(|_| (None, Trace::default(), false)),
         };
-        database.begin_long_trace(STATEMENTS_MAX);
+        database.begin_whole_trace(STATEMENTS_MEBIBYTES_MAX << 20);
         database.effects().begin(i64::MAX);
         database.enter_guest(&limits.into(), &context.stamp());
         let (mut database, answer) = guest.ask(database, context, &GuestRequest::Init { from_schema });
@@ -437,20 +450,21 @@ impl<'a> MigrationComparison<'a> {
             }
             None => Default::default(),
         };
-        let mut statements = Statements::from_trace(trace, answer.is_ok());
-        if let Some(database) = &database
-            && statements.has_succeeded
-            && !statements.are_complete
-        {
-            statements.names.extend(all_migration_names(database.host()));
-        }
-        Ok((database, statements))
+        Ok((database, trace, answer.is_ok()))
     }
 }
 
-/// Whether two statements differ only in their spaces and comments.
-fn is_same(one: &str, other: &str) -> bool {
-    without_spaces_and_comments(one) == without_spaces_and_comments(other)
+/// Two statements for a report. Of long ones, that is the part around their first difference.
+fn excerpts(was: &str, is: &str) -> [String; 2] {
+    let equal_bytes = was.bytes().zip(is.bytes()).take_while(|(one, other)| one == other).count();
+    let is_long = was.len().max(is.len()) > SHOWN_BYTES_MAX;
+    let begin = if is_long { was.floor_char_boundary(equal_bytes.saturating_sub(CONTEXT_BYTES)) } else { 0 };
+    [was, is].map(|statement| {
+        let shown = truncate_text(&statement[begin..], SHOWN_BYTES_MAX);
+        let before = if begin > 0 { "…" } else { "" };
+        let after = if begin + shown.len() < statement.len() { "…" } else { "" };
+        [before, shown, after].concat()
+    })
 }
 
 /// A statement without the spaces and the comments that are outside of quotes.
@@ -473,6 +487,18 @@ fn without_spaces_and_comments(mut sql: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn is_same(one: &str, other: &str) -> bool {
+        without_spaces_and_comments(one) == without_spaces_and_comments(other)
+    }
+
+    #[test]
+    fn long_statements_are_shown_from_their_first_difference_on() {
+        let statement = |middle| format!("{0}{middle}{0}", "é".repeat(3_000));
+        let [was, is] = excerpts(&statement("ä"), &statement("ö"));
+        assert!(was.starts_with(&format!("…{}äé", "é".repeat(50))) && was.ends_with("é…"), "{was}");
+        assert_eq!(is, was.replace('ä', "ö"));
+    }
 
     #[test]
     fn spaces_and_comments_count_only_within_quotes() {

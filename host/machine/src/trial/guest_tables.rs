@@ -57,19 +57,9 @@ fn select_columns(conn: &Connection, table: &str, are_generated: bool) -> rusqli
 
 /// The recorded names of a module's migrations, by the schema versions to which they have led.
 pub(super) fn migration_names(conn: &Connection, module: &str) -> BTreeMap<u32, String> {
-    select_migration_names(conn, Some(module))
-}
-
-/// Like [`migration_names`], for a database on which only one module has run.
-pub(super) fn all_migration_names(conn: &Connection) -> BTreeMap<u32, String> {
-    select_migration_names(conn, None)
-}
-
-fn select_migration_names(conn: &Connection, module: Option<&str>) -> BTreeMap<u32, String> {
     let read = || -> rusqlite::Result<BTreeMap<u32, String>> {
-        let mut select = conn.prepare(
-            "SELECT position, name FROM telegraft_migrations WHERE ?1 IS NULL OR module = ?1 -- _telegraft_",
-        )?;
+        let mut select =
+            conn.prepare("SELECT position, name FROM telegraft_migrations WHERE module = ?1 -- _telegraft_")?;
         select.query_map([module], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
     };
     // The table is the module's own, so it may be missing or have any other form.

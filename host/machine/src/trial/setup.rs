@@ -100,6 +100,15 @@ pub enum TrialError {
         /// The index of one of them.
         index: Index,
     },
+    /// A module's migrations run too much SQL to be compared with those of another.
+    #[error(
+        "the statements of the migrations have more than {mebibytes_max} MiB with their parameters, so they cannot be \
+         compared with those that have run: load such data with `telegraft import`"
+    )]
+    LongMigrations {
+        /// The limit, in MiB.
+        mebibytes_max: usize,
+    },
     /// No module has applied a write yet.
     #[error(
         "there is nothing to replay: no write has come since a module was first activated (the current one at index {since})"

@@ -2,11 +2,15 @@
 
 use std::fmt::Write as _;
 
-use telegraft_machine::trial::{Candidate, DryRun};
-use telegraft_proto::v1::{EditedMigration, ValueExample, data_loss::Reason, edited_migration::Kind};
+use telegraft_machine::trial::{Candidate, DryRun, TrialError};
+use telegraft_ports::{Cause, Digest};
+use telegraft_proto::{
+    internal::{Activate, command::Body},
+    v1::{EditedMigration, ValueExample, data_loss::Reason, edited_migration::Kind},
+};
 
 use crate::{
-    probe::{PROBE, Probe, call},
+    probe::{PROBE, Probe, call, message, whole},
     trial::{LoggedRig, candidate, dry_run},
 };
 
@@ -232,6 +236,22 @@ fn an_edit_of_only_parameters_is_reported_apart_from_edited_migrations() {
     assert_eq!(statement.edited_parameters, None);
 }
 
+#[test]
+fn a_migration_that_has_failed_on_a_copy_never_takes_effect() {
+    let mut logged = bookings();
+    let modules = logged.fingerprint().2;
+    let mut activate = |migration| {
+        let module = with_migrations(&[SCHEMA, migration]).build();
+        logged.one(whole(&module)).unwrap();
+        let digest = Digest::of(&module).0.to_vec().into();
+        logged.one(Body::Activate(Activate { digest, has_failed_trial: true, ..Activate::default() }))
+    };
+    assert!(message(&activate("DELETE FROM missing")).contains("no such table"));
+    assert_eq!(activate("DELETE FROM bookings").unwrap_err().cause, Cause::FailedTrial);
+    assert_eq!(logged.rig.number("SELECT count(*) FROM bookings"), 10);
+    assert!(logged.fingerprint().2.contains(&modules[0]));
+}
+
 /// A migration with the record that a guest library makes of it.
 fn named(number: u32, name: &str, statements: &str) -> String {
     format!(
@@ -305,19 +325,45 @@ fn a_merge_must_give_the_machine_the_schema_of_its_list() {
     assert_eq!(difference(note, &[("check", &check), ("repair", &repair)]), None);
 }
 
-#[test]
-fn a_name_is_missed_after_any_number_of_statements() {
+/// A module that runs a statement so many times before its two migrations.
+fn after_statements(count: u32, version: &'static str, last_migration: &str) -> Probe {
     const COUNTER_ADDRESS: usize = 0xb000;
     let counter = format!("(i32.load (i32.const {COUNTER_ADDRESS}))");
+    let sql = format!("CREATE TABLE IF NOT EXISTS seeds (name) -- {}", "-".repeat(1_000));
+    let first_run = execute(&sql);
+    let next_run = &first_run[first_run.find("(call $execute").unwrap()..];
     let many_statements = format!(
-        "(loop $again {} (i32.store (i32.const {COUNTER_ADDRESS}) (i32.add {counter} (i32.const 1)))
-         (br_if $again (i32.lt_u {counter} (i32.const 2100))))",
-        execute("CREATE TABLE IF NOT EXISTS seeds (name)")
+        "{first_run} (loop $again {next_run} (i32.store (i32.const {COUNTER_ADDRESS}) (i32.add {counter} (i32.const 1)))
+         (br_if $again (i32.lt_u {counter} (i32.const {count}))))"
     );
-    let module = |version, last_migration: &str| {
-        let probe = with_migrations(&[CREATE, last_migration]);
-        Probe { version, init_text: format!("{many_statements} {}", probe.init_text).leak(), ..probe }
-    };
+    let probe = with_migrations(&[CREATE, last_migration]);
+    Probe { version, init_text: format!("{many_statements} {}", probe.init_text).leak(), ..probe }
+}
+
+#[test]
+fn an_edit_is_found_after_thousands_of_statements_and_in_a_long_parameter() {
+    let mut logged = LoggedRig::empty();
+    logged.install(&after_statements(2_100, "first", MASSAGE));
+    let edited = logged.dry_run(&after_statements(2_100, "edited", "DELETE FROM services")).unwrap().edited;
+    assert_eq!(edited.unwrap().is, "DELETE FROM services");
+
+    let seed = |end| with_migrations(&[CREATE, &format!("INSERT INTO services VALUES (?) | {}{end}", "a".repeat(300))]);
+    let mut logged = LoggedRig::empty();
+    logged.install(&seed("b"));
+    assert!(logged.dry_run(&seed("c")).unwrap().edited_parameters.unwrap().is.ends_with("ac'"));
+}
+
+#[test]
+fn migrations_that_are_too_long_to_compare_do_not_pass_as_unchanged() {
+    let mut logged = LoggedRig::empty();
+    logged.install(&after_statements(1, "first", MASSAGE));
+    let refusal = logged.dry_run(&after_statements(17_000, "long", MASSAGE)).err();
+    assert!(matches!(refusal, Some(TrialError::LongMigrations { mebibytes_max: 16 })), "{refusal:?}");
+}
+
+#[test]
+fn a_name_is_missed_after_any_number_of_statements() {
+    let module = |version, last_migration: &str| after_statements(2_100, version, last_migration);
     let mut logged = LoggedRig::empty();
     logged.install(&module("first", &named(2, "massage", MASSAGE)));
     let missing = logged.dry_run(&module("branch", &named(2, "yoga", YOGA))).unwrap().edited.unwrap();

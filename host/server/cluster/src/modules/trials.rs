@@ -531,6 +531,7 @@ fn refusal_for(error: TrialError) -> Refusal {
         | TrialError::EntryNotKept { .. }
         | TrialError::NoSnapshot { .. }
         | TrialError::Damaged { .. }
+        | TrialError::LongMigrations { .. }
         | TrialError::NoCommands { .. } => Refusal::new(Cause::TrialNotPossible, error.to_string()),
         TrialError::Fault(fault) if fault.kind == FaultKind::NoSpace => {
             let message = "the disk has no room for the trial, the machine is untouched";
