@@ -57,6 +57,29 @@ async fn an_option_that_a_command_would_ignore_is_refused() -> Result<()> {
     Ok(())
 }
 
+/// A script's unset variable must not select `main`, or everything.
+#[tokio::test]
+async fn an_empty_name_is_refused() -> Result<()> {
+    // A space at the end of a line makes an empty argument.
+    for line in [
+        "token create app --role write --machine ",
+        "--machine= token create app --role write",
+        "token revoke app --machine=",
+        "setting set color=red --machine=",
+        "restore all.tar --all --replace --yes --machine=",
+        "machine rebuild ",
+        "machine shrink ",
+        "machine snapshot ",
+        "module prune ",
+        "module rollback --from=",
+        "webhook create mail http://127.0.0.1:1 --prefix=",
+    ] {
+        let ran = run(line).await?;
+        ensure!(ran.code == 2 && ran.stderr.contains("a value is required"), "{line}: {ran:?}");
+    }
+    Ok(())
+}
+
 #[tokio::test]
 async fn options_that_are_used_may_be_anywhere_and_variables_are_never_refused() -> Result<()> {
     for line in [
@@ -65,7 +88,7 @@ async fn options_that_are_used_may_be_anywhere_and_variables_are_never_refused()
         "token create app --role read --machine a",
         "cluster --host 127.0.0.1:1 transfer-leader --machine a",
         "rollout show --machine a*",
-        "whoami --machine=",
+        "whoami --ca=",
     ] {
         let ran = run(line).await?;
         ensure!(ran.code == 3 && ran.stderr.contains(NO_HOST), "{line}: {ran:?}");

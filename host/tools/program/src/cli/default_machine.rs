@@ -39,8 +39,7 @@ enum MachineUse {
 pub fn apply_default(mut target: Target, matches: &ArgMatches) -> Target {
     let (words, arguments) = command_of(matches);
     let Some(machine_use) = machine_use_of(&words, arguments) else { return target };
-    // An empty `--machine` is a choice too.
-    if !target.machine.is_empty() || is_any_given(arguments, &["machine"]) {
+    if !target.machine.is_empty() {
         return target;
     }
     let Some(project_machines) = machines_of_project() else { return target };

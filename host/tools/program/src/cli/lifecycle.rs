@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
@@ -103,6 +103,7 @@ pub struct DropArgs {
 #[derive(Args, Debug)]
 pub struct RebuildArgs {
     /// Name of the machine, like --machine
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
 }
 
@@ -110,6 +111,7 @@ pub struct RebuildArgs {
 #[derive(Args, Debug)]
 pub struct SnapshotArgs {
     /// Name of the machine, like --machine
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
 }
 

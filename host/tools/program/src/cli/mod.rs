@@ -33,7 +33,7 @@ mod webhook;
 
 use std::{ffi::OsString, future::Future, process::ExitCode, time::Duration};
 
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand, builder::NonEmptyStringValueParser};
 use telegraft_cli_base::{
     cluster_options::{ClusterOptions, CommandCluster},
     connect::{Target, Timeout},
@@ -94,8 +94,8 @@ struct SharedOptions {
     #[command(flatten)]
     cluster: ClusterOptions,
     /// Name of the machine that the command is about; many commands also take 'PREFIX*' or '*' [default: main]
-    #[arg(long, global = true, value_name = "NAME", default_value = "", hide_default_value = true)]
-    machine: String,
+    #[arg(long, global = true, value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
+    machine: Option<String>,
     /// Print JSON, for scripts
     #[arg(long, global = true)]
     json: bool,
@@ -306,6 +306,7 @@ pub fn run(version: &'static str) -> ExitCode {
     };
     let SharedOptions { cluster: cluster_options, timeout, machine, .. } = shared;
     let timeout = Timeout(timeout);
+    let machine = machine.unwrap_or_default();
     let target = &default_machine::apply_default(Target { hosts, timeout, machine }, &matches);
     let result = match &command {
         Command::Serve(args) => serve::serve(args),

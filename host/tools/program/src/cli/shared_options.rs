@@ -219,7 +219,7 @@ fn shared_options(program: &Command) -> impl Iterator<Item = &Arg> {
     program.get_arguments().filter(|argument| argument.is_global_set())
 }
 
-/// Whether the command line gives the option a value. An empty one, as from a script's unset variable, names nothing.
+/// Whether the command line gives the option a value. An empty one, as in `--ca ''`, only turns a variable off.
 fn is_set(option: &Arg, arguments: &ArgMatches) -> bool {
     let id = option.get_id().as_str();
     is_any_given(arguments, &[id]) && arguments.get_raw(id).into_iter().flatten().any(|value| !value.is_empty())

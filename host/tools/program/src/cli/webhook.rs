@@ -5,7 +5,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
@@ -74,7 +74,7 @@ pub struct CreateArgs {
     #[arg(long = "topic", value_name = "TOPIC")]
     topics: Vec<String>,
     /// Send the events whose topics begin with this; may be given several times
-    #[arg(long = "prefix", value_name = "PREFIX")]
+    #[arg(long = "prefix", value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
     prefixes: Vec<String>,
     /// Begin after this position [default: after the newest entry]
     #[arg(long, value_name = "POSITION")]

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
@@ -30,6 +30,7 @@ use crate::cli::{
 #[derive(Args, Debug)]
 pub struct ShrinkArgs {
     /// Name of the machine, or a prefix with `*`, like --machine
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
     /// Shrink only the replica of the host that is called
     #[arg(long)]

@@ -14,7 +14,7 @@ pub mod trial;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     advice::machine_flag,
@@ -143,7 +143,7 @@ pub struct RollbackArgs {
     way: rollout::RollbackOptions,
     /// Digest of the module to roll back from (at least 8 digits). Refused if another module is
     /// active, so a rollback with an unknown outcome is safe to repeat
-    #[arg(long, value_name = "DIGEST")]
+    #[arg(long, value_name = "DIGEST", value_parser = NonEmptyStringValueParser::new())]
     from: Option<String>,
 }
 

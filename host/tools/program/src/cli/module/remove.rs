@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, builder::NonEmptyStringValueParser};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
@@ -30,7 +30,7 @@ pub struct RemoveArgs {
 #[derive(Args, Debug)]
 pub struct PruneArgs {
     /// Remove only modules of this name
-    #[arg(value_name = "NAME")]
+    #[arg(value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     name: Option<String>,
     /// Keep the N newest uploads even if they are not needed: one may be about to be activated
     #[arg(long, value_name = "N", default_value_t = 1)]
