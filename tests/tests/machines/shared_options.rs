@@ -18,6 +18,8 @@ async fn run(line: &str) -> Result<Ran> {
 async fn an_option_that_a_command_would_ignore_is_refused() -> Result<()> {
     for (command, option) in [
         ("token revoke app", "--machine a"),
+        ("token create app --role write@a", "--machine b"),
+        ("grant set app --role write@a --role read@c*", "--machine b"),
         ("token list", "--machine a*"),
         ("grant remove app", "--machine a"),
         ("cluster config heal.after=17m", "--machine a"),
@@ -81,11 +83,21 @@ async fn an_empty_name_is_refused() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_second_machine_is_refused() -> Result<()> {
+    for line in ["--machine a machine limits --machine b", "machine --machine=a limits --machine=b"] {
+        let ran = run(line).await?;
+        ensure!(ran.code == 2 && ran.stderr.contains("several times"), "{line}: {ran:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn options_that_are_used_may_be_anywhere_and_variables_are_never_refused() -> Result<()> {
     for line in [
         "--machine a --timeout 1s machine limits",
         "machine --machine a* alarms retry --parked",
         "token create app --role read --machine a",
+        "token create app --role read --role write@b --machine a",
         "cluster --host 127.0.0.1:1 transfer-leader --machine a",
         "rollout show --machine a*",
         "whoami --ca=",

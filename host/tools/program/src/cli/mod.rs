@@ -109,6 +109,7 @@ impl SharedOptions {
     /// addresses to try. Other commands get none, and so work whatever cluster the shell is set up for.
     fn prepare(&self, program: &clap::Command, matches: &ArgMatches) -> Result<Vec<String>, Failure> {
         let scope = shared_options::check(program, matches)?;
+        shared_options::check_single_machine(std::env::args_os())?;
         let (words, arguments) = shared_options::command_of(matches);
         // `deploy` applies the options itself, because the project's file has a say.
         if !scope.calls_cluster() || words == ["deploy"] {

@@ -4,6 +4,8 @@
 //! The parser still knows all shared options everywhere, because they may come before the command's name. Variables
 //! such as `TELEGRAFT_HOST` are never refused, because a shell sets them for all commands.
 
+use std::ffi::{OsStr, OsString};
+
 use clap::{Arg, ArgMatches, Command, parser::ValueSource};
 use telegraft_cli_base::failure::Failure;
 use telegraft_directory::check_machines;
@@ -133,6 +135,7 @@ const DECLARATIONS: [(Scope, &[&str]); 5] = [
 fn narrower_form(words: &[&str], arguments: &ArgMatches) -> Option<(&'static str, Scope)> {
     let has = |id: &str| is_any_given(arguments, &[id]);
     let has_value = |id: &str, value: &str| arguments.get_raw(id).into_iter().flatten().any(|given| given == value);
+    let has_machine = |role: &OsStr| role.to_string_lossy().contains('@');
     Some(match words {
         ["backup"] if has("from") => ("--from", Scope::Local),
         ["bench"] if has("own_cluster") => ("--own-cluster", Scope::OwnCluster),
@@ -140,6 +143,9 @@ fn narrower_form(words: &[&str], arguments: &ArgMatches) -> Option<(&'static str
         ["cluster", "abandon-restore"] if has("machines") => ("NAME", Scope::Cluster),
         ["cluster", "recovery-file"] if has("new") => ("--new", Scope::Local),
         ["deploy"] if has("build_only") => ("--build-only", Scope::Local),
+        ["grant", "set"] | ["token", "create"] if arguments.get_raw("roles").into_iter().flatten().all(has_machine) => {
+            ("--role ROLE@MACHINE", Scope::Cluster)
+        }
         ["host", "repair"] if has("replace") => ("--replace", Scope::Cluster),
         ["machine", "limits"] if has("defaults") => ("--defaults", Scope::Cluster),
         ["machine", "list"] | ["template", _] if has("prefix") => ("PREFIX", Scope::Cluster),
@@ -213,6 +219,20 @@ pub fn check(program: &Command, matches: &ArgMatches) -> Result<Scope, Failure> 
     }
     check_prefix(&words, arguments)?;
     Ok(scope)
+}
+
+/// Checks that the words of a command line have `--machine` at most once. The parser refuses a repetition only within
+/// one subcommand. Otherwise it keeps the last value, and no trace of the others.
+///
+/// # Errors
+///
+/// Fails if the option is repeated.
+pub fn check_single_machine(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
+    let is_machine = |word: &OsString| word.to_string_lossy().split('=').next() == Some("--machine");
+    if words.take_while(|word| word != "--").filter(is_machine).count() > 1 {
+        return Err(Failure::usage("--machine is given several times, so nothing was done\n  what to do: give it once"));
+    }
+    Ok(())
 }
 
 fn shared_options(program: &Command) -> impl Iterator<Item = &Arg> {
