@@ -273,6 +273,19 @@ async fn a_swap_in_between_hides_no_edit_of_a_migration() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_swap_in_between_hides_no_breaking_change() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    fs::write(desk.0.file("teller.wasm"), TELLER)?;
+    fs::write(desk.0.file("next.wasm"), teller_without_deposit()?)?;
+    desk.run("module activate FOLDER/teller.wasm").await?;
+    desk.run("module activate FOLDER/kv.wasm").await?;
+    refused(&desk.0.run(1, ADMIN, "module activate FOLDER/next.wasm").await?, &["Deposit is removed"])?;
+    assert_eq!(desk.0.run(1, ADMIN, "module activate FOLDER/next.wasm --dry-run").await?.code, 1);
+    desk.run("module activate FOLDER/teller.wasm").await?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn plain_stubs_meet_the_gate() -> Result<()> {
     let desk = Desk::start(1).await?;
     let second = Probe { init: "DELETE FROM t WHERE k = 1", downgrade: Some("DROP TABLE t"), ..SECOND };

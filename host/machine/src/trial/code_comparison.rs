@@ -10,14 +10,14 @@ use telegraft_wasm::{PreparedModule, Service, describe};
 use super::{
     edit_cache::{EditCache, MigrationCheck},
     edited_migrations::{FirstEdit, MigrationComparison},
-    guest_tables::migration_names,
+    guest_tables::{has_data_tables, migration_names},
     setup::{Trial, TrialError, TrialFolder},
 };
 use crate::{
     ModuleRecord,
     modules::{activations, catalog},
     read::reader::MachineReader,
-    state::active::ActiveModule,
+    state::{active::ActiveModule, schema::host_sql},
 };
 
 /// The result of [`Trial::compare_code`].
@@ -26,6 +26,24 @@ pub struct CodeComparison {
     pub edit: Option<EditedMigration>,
     /// The module's service.
     pub service: Arc<Service>,
+    /// The module whose clients it must keep serving.
+    pub predecessor: Predecessor,
+}
+
+/// What clients know of the module that another one continues. That is the active one, unless the machine was swapped
+/// to it from another version of the new one.
+#[derive(Clone, Debug)]
+pub struct Predecessor {
+    /// Its name.
+    pub name: String,
+    /// Its service, as an encoded `FileDescriptorSet`.
+    pub service: Vec<u8>,
+}
+
+impl Predecessor {
+    pub(super) fn new(module: &ActiveModule) -> Self {
+        Self { name: module.record.name.clone(), service: module.service.bytes.to_vec() }
+    }
 }
 
 /// A module that is to replace the active one.
@@ -46,13 +64,15 @@ pub fn has_named_migrations(live: &MachineReader, module: &str) -> Result<bool, 
     live.read(|database, _| Ok(!migration_names(database.host(), module).is_empty()))
 }
 
-/// Whether a change to this module would run migrations or downgrades on the data of an earlier module.
+/// Whether a change to this module would run migrations or downgrades on the data of an earlier module or an import.
 ///
 /// # Errors
 ///
 /// If the machine cannot be read.
 pub fn would_migrate(live: &MachineReader, module: &ModuleRecord, returns: bool) -> Result<bool, MachineFault> {
-    let Some(active) = live.active() else { return Ok(false) };
+    let Some(active) = live.active() else {
+        return live.read(|database, _| host_sql("the tables", || has_data_tables(database.host())));
+    };
     let can_downgrade = returns && active.record.name == module.name && active.prepared.downgrades();
     let data_schema = live.read(|database, _| catalog::schema_version(database.host(), &module.name))?;
     Ok(data_schema.is_none_or(|own| own < module.schema || (own > module.schema && can_downgrade)))
@@ -97,7 +117,7 @@ impl Trial<'_> {
             let edit = self.find_edited_migration(&compared, &prepared, &predecessor, &check.recorded)?;
             Ok(edit.migration.or(edit.parameters))
         })?;
-        Ok(Some(CodeComparison { edit, service }))
+        Ok(Some(CodeComparison { edit, service, predecessor: Predecessor::new(&predecessor) }))
     }
 
     /// The module whose migrations `module` must continue. That is the `active` one, unless the machine was swapped to

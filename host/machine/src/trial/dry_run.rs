@@ -14,7 +14,7 @@ use telegraft_wasm::{Compiler, Inspection};
 
 use super::{
     candidate::{self, Activation, Candidate},
-    code_comparison::ComparedModule,
+    code_comparison::{ComparedModule, Predecessor},
     copy::{leave_free, open_unsynced},
     data_loss,
     edited_migrations::MigrationComparison,
@@ -54,6 +54,8 @@ pub struct DryRun {
     /// Whether the module has the active one's name and schema version, but lacks one of its named migrations. Other
     /// machines may have recorded that name, even if this one has not.
     pub lacks_active_migration: bool,
+    /// The module whose clients this one must keep serving; `None` if no other is active.
+    pub predecessor: Option<Predecessor>,
 }
 
 /// Tries a machine's first activation, in a new folder within `parent`, on whose disk it leaves `reserve_bytes` free.
@@ -91,6 +93,7 @@ pub fn dry_run_on_empty(
         value_changes: Vec::new(),
         pending_work: None,
         lacks_active_migration: false,
+predecessor: None,
     })
 }
 
@@ -112,7 +115,7 @@ impl Trial<'_> {
         let predecessor = self.predecessor(&module, active)?;
         let edit = self.find_edited_migration(&module, &prepared, &predecessor, &self.recorded_migrations(name)?)?;
         let lacks_active_migration = self.lacks_active_migration(candidate, &tried.inspection)?;
-        Ok(DryRun { edited: edit.migration, edited_parameters: edit.parameters, lacks_active_migration, ..tried })
+        Ok(DryRun { edited: edit.migration, edited_parameters: edit.parameters, lacks_active_migration, predecessor: Some(Predecessor::new(&predecessor)), ..tried })
     }
 
     /// Like [`Trial::dry_run`], but does not compare the module's migrations with those that have run.
@@ -154,6 +157,7 @@ impl Trial<'_> {
             value_changes,
             pending_work,
             lacks_active_migration: false,
+predecessor: None,
         })
     }
 
@@ -174,7 +178,7 @@ impl Trial<'_> {
 }
 
 /// Compares the database `before` a migration that had these events with the machine that has run it.
-fn compare_with_migrated(
+pub(super) fn compare_with_migrated(
     trial: &Trial<'_>,
     before: Arc<dyn Image>,
     migrated: &SqliteMachine,

@@ -27,6 +27,16 @@ pub(super) fn table_names(conn: &Connection) -> rusqlite::Result<Vec<String>> {
     select.query_map([], |row| row.get(0))?.collect()
 }
 
+/// Whether any table is for a module's data.
+pub(super) fn has_data_tables(conn: &Connection) -> rusqlite::Result<bool> {
+    for table in table_names(conn)? {
+        if !data_columns(conn, &table)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// The columns of a table that are not generated. There are none unless the table exists and holds the module's data.
 pub(super) fn data_columns(conn: &Connection, table: &str) -> rusqlite::Result<Vec<Column>> {
     let is_of_library = table == MIGRATIONS_TABLE || BACKFILL_TABLES.contains(&table);

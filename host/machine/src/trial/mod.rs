@@ -51,7 +51,7 @@ pub use telegraft_sqlite::SpaceDemand;
 
 pub use self::{
     candidate::{Activation, Candidate},
-    code_comparison::{CodeComparison, has_named_migrations, would_migrate},
+    code_comparison::{CodeComparison, Predecessor, has_named_migrations, would_migrate},
     dry_run::{DryRun, dry_run_on_empty},
     edit_cache::EditCache,
     explain::CallExplanation,

@@ -282,6 +282,7 @@ impl Trial<'_> {
                 edited_parameters: None,
                 pending_work: None,
                 lacks_active_migration: false,
+                predecessor: None,
                 data_losses: findings.losses,
                 value_changes: findings.changes,
             };

@@ -107,11 +107,12 @@ impl Modules for Service {
             check_imports(&self.host, &tried.inspection).await?;
             return Ok(Response::new(dry_run_report(tried)));
         };
-        let tried = machine.trials.dry_run(candidate).await?;
+        let mut tried = machine.trials.dry_run(candidate).await?;
         check_imports(&self.host, &tried.inspection).await?;
         let demand = tried.activation.demand;
+        let predecessor = tried.predecessor.take();
         let mut report = dry_run_report(tried);
-        gate::complete_dry_run(&machine, &mut report, returns, &allowed_losses);
+        gate::complete_dry_run(&mut report, predecessor.as_ref(), returns, &allowed_losses);
         if report.refused.is_empty()
             && let Err(refusal) =
                 machine.readiness.check_space(&machine.reader, &report.name, report.schema, demand).await

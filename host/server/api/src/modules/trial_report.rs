@@ -24,6 +24,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         value_changes,
         pending_work,
         lacks_active_migration,
+        predecessor: _,
     } = report;
     let (refused, refused_code) = match activation.refused {
         Some(rejection) => (rejection.message(), rejection.code() as i32),

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use telegraft_machine::{
-    ActiveModule, ModuleRecord,
-    trial::{Candidate, has_named_migrations, would_migrate},
+    ModuleRecord,
+    trial::{Candidate, Predecessor, has_named_migrations, would_migrate},
 };
 use telegraft_ports::Rejection;
 use telegraft_project::{
@@ -62,9 +62,10 @@ impl ResolvedMachine {
     pub async fn pass_gate(&self, change: &ModuleChange<'_>, timeout: Option<Duration>) -> Result<Clearance, Refusal> {
         let ModuleChange { module, returns, allowed_losses } = *change;
         self.catch_up_for_gate(change, timeout).await?;
-        let Some(active) = self.reader.active() else { return Ok(Clearance::default()) };
-        let mut clearance = Clearance { activated_index: active.record.activated_index, ..Clearance::default() };
-        if active.record.digest == module.digest {
+        let active = self.reader.active();
+        let activated_index = active.as_ref().map_or(0, |active| active.record.activated_index);
+        let mut clearance = Clearance { activated_index, ..Clearance::default() };
+        if active.is_some_and(|active| active.record.digest == module.digest) {
             return Ok(clearance);
         }
         let mut report = DryRunReport { name: module.name.clone(), ..DryRunReport::default() };
@@ -72,7 +73,7 @@ impl ResolvedMachine {
 
         if let Some(code) = unless_not_tried(self.trials.compare_code(module, returns).await, change)?.flatten() {
             report.edited_migration = code.edit;
-            compare_services(&mut report, &active, &code.service.bytes, returns);
+            compare_services(&mut report, &code.predecessor, &code.service.bytes, returns);
         }
 
         let needs_copy =
@@ -139,23 +140,23 @@ fn unless_not_tried<T>(checked: Result<T, Refusal>, change: &ModuleChange<'_>) -
     Err(Refusal::new(refusal.cause, message).with_cause_name(LOSS_NOT_ACCEPTED))
 }
 
-/// Adds to a report what the new `service` would break for the clients of the `active` module.
-fn compare_services(report: &mut DryRunReport, active: &ActiveModule, service: &[u8], returns: bool) {
-    report.breaking_changes = block_in_place(|| breaking_changes(&active.service.bytes, service));
+/// Adds to a report what the new `service` would break for the clients of the `predecessor`.
+fn compare_services(report: &mut DryRunReport, predecessor: &Predecessor, service: &[u8], returns: bool) {
+    report.breaking_changes = block_in_place(|| breaking_changes(&predecessor.service, service));
     // A swap for a test stays one command, and a rollback always removes what the newer version has added.
-    report.may_break_clients = returns || active.record.name != report.name;
+    report.may_break_clients = returns || predecessor.name != report.name;
 }
 
-/// Adds to the report of a dry run on `machine` what the gate finds besides the copy, and its verdict.
-pub fn complete_dry_run(machine: &ResolvedMachine, report: &mut DryRunReport, returns: bool, allowed: &[String]) {
+/// Adds to the report of a dry run what the gate finds besides the copy, and its verdict.
+pub fn complete_dry_run(report: &mut DryRunReport, predecessor: Option<&Predecessor>, returns: bool, allowed: &[String]) {
     let lacks_migration = report.edited_migration.as_ref().is_some_and(|edit| edit.kind() == Kind::Missing);
     if lacks_migration && report.refused.is_empty() {
         report.refused = describe_edited_migration(report).unwrap_or_default();
         report.refused_code = Code::FailedPrecondition.into();
     }
-    if let Some(active) = machine.reader.active() {
+    if let Some(predecessor) = predecessor {
         let service = report.service.clone();
-        compare_services(report, &active, &service, returns);
+        compare_services(report, predecessor, &service, returns);
     }
     report.loss_refusal = loss_refusal(report, allowed).unwrap_or_default();
 }
