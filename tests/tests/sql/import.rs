@@ -176,6 +176,19 @@ async fn a_module_takes_the_schema(host: &HostClient, folder: &Path) -> Result<(
     has(&newer("--schema-version 2 --dry-run --allow-differences").await?, 0, &["note: the table more differs"])?;
     has(&newer("--schema-version 1").await?, 0, &["from schema version 1"])?;
     ensure!(value(host, "new", "SELECT v || (SELECT count(*) FROM more) FROM t").await? == "x0");
+
+    fs::write(folder.join("lossy.wasm"), Probe { schema: 2, init: "DROP TABLE IF EXISTS t", ..PROBE }.build()?)?;
+    let lossy = async |rest: &str| import(&format!("--module lossy.wasm --schema-version 1 --machine lossy {rest}")).await;
+    has(&lossy("").await?, 1, &["1 row of t", "--allow-data-loss t"])?;
+    has(&lossy("--allow-data-loss t").await?, 0, &["created the machine lossy"])?;
+
+    // A machine's first module meets the gate too.
+    has(&import("--machine bare/1 --replicas 1").await?, 0, &[])?;
+    for line in ["module activate lossy.wasm --machine bare/1", "module activate lossy.wasm --machine 'bare/*'"] {
+        has(&shell(host, folder, &format!("telegraft {line}")).await?, 1, &["1 row of t", "--allow-data-loss t"])?;
+    }
+    ensure!(value(host, "bare/1", "SELECT v FROM t").await? == "x");
+    has(&shell(host, folder, "telegraft module activate lossy.wasm --machine bare/1 --allow-data-loss t").await?, 0, &[])?;
     Ok(())
 }
 

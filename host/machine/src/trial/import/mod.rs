@@ -28,10 +28,11 @@ use telegraft_wasm::{Compiler, Inspection};
 pub use self::report::{ImportError, ImportProblem, ImportReport, Remedy, TakenSchema};
 use self::{fill::Copier, shape::SchemaShape, source::SourceFile};
 use super::{
-    candidate::{self, Candidate},
+    candidate::{self, Activation, Candidate},
     copy::open_unsynced,
+    dry_run::compare_with_migrated,
     guest_tables::{BACKFILL_TABLES, migration_record_bytes},
-    setup::TrialError,
+    setup::{Trial, TrialError, TrialFolder},
 };
 use crate::{
     apply::machine::SqliteMachine,
@@ -106,7 +107,8 @@ impl SqliteImport<'_> {
             }
             let (mut machine, reader) = open_unsynced(self.compiler, &state, MachineOptions::default())?;
             if let Some(probed) = probed {
-                self.adopt_schema(&mut machine, &probed, self.schema_version.or(exported), &mut report)?;
+                let trial = Trial { compiler: self.compiler, live: &reader, folder: self.folder, stop: &|| false };
+                self.adopt_schema(&mut machine, &trial, &probed, self.schema_version.or(exported), &mut report)?;
             }
             if report.problems.is_empty()
                 && let Some(to) = backup
@@ -169,10 +171,11 @@ impl SqliteImport<'_> {
     }
 
     /// Activates the module with only the migrations that the file lacks, and compares the result with what all of them
-    /// create.
+    /// create, and with the data from before. The `trial` is one of this machine.
     fn adopt_schema(
         &self,
         machine: &mut SqliteMachine,
+        trial: &Trial<'_>,
         probed: &ModuleProbe,
         known_version: Option<u32>,
         report: &mut ImportReport,
@@ -198,7 +201,10 @@ impl SqliteImport<'_> {
         if let Some(version) = from_schema {
             catalog::set_schema_version(conn, &inspection.name, version)?;
         }
-        activate(machine, candidate, inspection)?;
+        let data_before = trial.live_database()?.database;
+        let events = activate(machine, candidate, inspection)?.table_events;
+        let folder = TrialFolder::new(trial.folder)?;
+        report.data_losses = compare_with_migrated(trial, data_before, machine, &events, &folder)?.losses;
         let actual = SchemaShape::read(machine.core().conn()?)?;
         for (object, why) in shape.differences(&actual) {
             if self.allows_differences {
@@ -224,7 +230,7 @@ impl SqliteImport<'_> {
     }
 }
 
-fn activate(machine: &mut SqliteMachine, candidate: &Candidate, inspection: &Inspection) -> Result<(), ImportError> {
-    let activation = candidate::activate(machine, candidate, inspection, candidate.time_us, None)?;
-    activation.refused.map_or(Ok(()), |refused| Err(ImportError::Activation(refused)))
+fn activate(machine: &mut SqliteMachine, candidate: &Candidate, inspection: &Inspection) -> Result<Activation, ImportError> {
+    let mut activation = candidate::activate(machine, candidate, inspection, candidate.time_us, None)?;
+    activation.refused.take().map_or(Ok(activation), |refused| Err(ImportError::Activation(refused)))
 }

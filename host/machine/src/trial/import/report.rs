@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use rusqlite::Error as SqlError;
 use telegraft_ports::{MachineFault, Rejection};
+use telegraft_proto::v1::DataLoss;
 
 use crate::trial::setup::TrialError;
 
@@ -18,6 +19,8 @@ pub struct ImportReport {
     pub notes: Vec<String>,
     /// How the module has taken the schema.
     pub module: Option<TakenSchema>,
+    /// What the module's migrations have lost of the file's data. The caller decides whether that is accepted.
+    pub data_losses: Vec<DataLoss>,
 }
 
 /// Something in a file that a machine cannot take.

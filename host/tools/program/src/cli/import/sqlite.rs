@@ -25,9 +25,10 @@ use telegraft_machine::{
     Limits,
     trial::{ImportReport, SqliteImport},
 };
+use telegraft_project::losses::objections;
 use telegraft_proto::{
     internal,
-    v1::{self, GetDefaultLimits, MachineInfo, ReleaseCalls, calls_client::CallsClient},
+    v1::{self, DryRunReport, GetDefaultLimits, MachineInfo, ReleaseCalls, calls_client::CallsClient},
 };
 use tonic::Code;
 
@@ -56,6 +57,9 @@ pub struct SqliteArgs {
     /// Accept values that the import changes, and a schema that differs from that of the module's migrations
     #[arg(long)]
     allow_differences: bool,
+    /// Go on although the module's migrations lose rows of this table, or values of this column. May be given several times
+    #[arg(long, value_name = "TABLE[.COLUMN]", requires = "module")]
+    allow_data_loss: Vec<String>,
     /// Leave out this table, index, view or trigger. May be given several times
     #[arg(long, value_name = "NAME")]
     leave_out: Vec<String>,
@@ -113,6 +117,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         let saved = connection.as_ref().map(|_| folder.path().join("machine.tar"));
         let report = build_machine(file, name, limits, args.clone(), folder.path(), saved.as_deref()).await?;
         findings::check(file, &report)?;
+        check_losses(&report, &args.allow_data_loss)?;
         let created = match connection.as_ref().zip(saved) {
             Some((connection, saved)) => Some(create(connection, &saved, name, args.replicas, replaces).await?),
             None => None,
@@ -125,6 +130,15 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         () = signals.wait() => {
             Err(Failure::refused("interrupted: `telegraft machine list` shows whether the machine was created"))
         }
+    }
+}
+
+/// Refuses the losses of the module's migrations that are not `allowed`, as the cluster's gate would.
+fn check_losses(report: &ImportReport, allowed: &[String]) -> Result<(), Failure> {
+    let findings = DryRunReport { init_runs: true, data_losses: report.data_losses.clone(), ..DryRunReport::default() };
+    match objections(&[("", &findings)], allowed).first() {
+        Some(objection) => Err(Failure::refused(objection.to_string())),
+        None => Ok(()),
     }
 }
 
