@@ -240,6 +240,34 @@ strangers_get_nothing! {
     a_recovered_cluster_is_closed: Recovered,
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_closed_clusters_machines_need_its_records_where_the_network_could_read_them() -> Result<()> {
+    let mut fleet = prepare(1).await?;
+    fleet.create().await?;
+    add_plain_admin(&fleet).await?;
+    back_up_and_lose(&mut fleet).await?;
+
+    create_open(&mut fleet).await?;
+    fleet.ask(1, "restore all.tar --all").await?;
+    fleet.expect_key(1, "secret").await?;
+    fleet.lose_disk(1)?;
+
+    // Only this computer reaches this address, but the host does not take it for loopback.
+    let address = fleet.client_address(1)?.replace("127.0.0.1", "[::ffff:127.0.0.1]");
+    start_waiting_host(&mut fleet, &["--client-listen", &address, "--insecure", "true"]).await?;
+    for line in ["cluster init --from all.tar --without-records", "restore all.tar --all"] {
+        failed(&fleet.run_as(ANONYMOUS, 1, line).await?, 1, &["no machine was restored", "--all --records"])?;
+    }
+    let listed = fleet.ask(1, "module list").await?;
+    ensure!(listed["modules"].as_array().is_some_and(Vec::is_empty), "{listed}");
+
+    fleet.ask(1, "restore all.tar --all --records").await?;
+    fleet.profile = PLAIN_ADMIN;
+    fleet.expect_key(1, "secret").await?;
+    ensure_refused(&fleet, ANONYMOUS, 1, &OTHER_COMMANDS).await?;
+    fleet.cluster.passed()
+}
+
 /// A host refuses to start before it binds a port, so the addresses need not exist.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_would_be_open_to_its_network_does_not_start() -> Result<()> {

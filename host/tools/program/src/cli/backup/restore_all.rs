@@ -187,6 +187,10 @@ pub async fn run<'p>(
         .iter()
         .filter(|one| options.machines && !before.keeps(&one.name, options.replace, options.continues))
         .collect();
+    if !options.records && !wanted.is_empty() && records::closing_records(plan).is_some() {
+        let closing_command = RestoreOptions { records: true, ..options }.command_to_continue(plan);
+        closing::refuse_if_exposed(connection, &closing_command).await?;
+    }
     let replaced: Vec<&str> =
         wanted.iter().map(|one| &*one.name).filter(|name| before.existing.contains_key(*name)).collect();
     if options.continues.is_none() && !replaced.is_empty() {
