@@ -33,7 +33,9 @@ mod webhook;
 
 use std::{ffi::OsString, future::Future, process::ExitCode, time::Duration};
 
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand, builder::NonEmptyStringValueParser};
+use clap::{
+    ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand, builder::NonEmptyStringValueParser,
+};
 use telegraft_cli_base::{
     cluster_options::{ClusterOptions, CommandCluster},
     connect::{Target, Timeout},
