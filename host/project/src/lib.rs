@@ -53,7 +53,7 @@ pub use observed::{ObservedCluster, ObservedMachine};
 pub use pending_work::describe_pending_work;
 pub use plan::{Plan, catch_up, drift, plan};
 pub use request::{DraftError, draft};
-pub use steps::{Change, Step};
+pub use steps::{AccessSteps, Change, Step};
 pub use submission::{PlannedRevision, plan_submission};
 pub use text::list_names;
 pub use trials::{Trial, describe_effects, no_downgrade_message};

@@ -74,6 +74,25 @@ impl Change {
             Self::Publish(_) => "publish",
         }
     }
+
+    /// Whether it sets a role, a grant, a destination, a secret or a webhook.
+    #[must_use]
+    pub fn sets_access(&self) -> bool {
+        match self {
+            Self::Grants { add, .. } => !add.is_empty(),
+            Self::Role(_) | Self::Secret(_) | Self::SecretDestinations(..) | Self::Allow(_) | Self::Webhook(_) => true,
+            _ => false,
+        }
+    }
+}
+
+/// How far a stored revision has come with its steps that [set access](Change::sets_access).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AccessSteps {
+    /// Some may be left.
+    Pending,
+    /// All were made. So if the cluster lacks access that the revision lists, an operator has taken it away since.
+    Made,
 }
 
 impl std::fmt::Debug for Change {

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use telegraft_directory::recorded_revisions;
 use telegraft_project::{
-    Change, ObservedCluster, Plan, PlannedRevision, Step, access_obstacle, draft, machines_of, no_downgrade_message,
-    plan, plan_submission,
+    AccessSteps, Change, ObservedCluster, Plan, PlannedRevision, Step, access_obstacle, draft, machines_of,
+    no_downgrade_message, plan, plan_submission,
 };
 use telegraft_proto::{
     Selector,
@@ -130,10 +130,10 @@ impl Driver for DirectDriver<'_> {
         &self.direct.api
     }
 
-    async fn plan(&self) -> Result<(ObservedCluster, Plan), Status> {
+    async fn plan(&self, access_steps: AccessSteps) -> Result<(ObservedCluster, Plan), Status> {
         let DirectDeployment { api, project, revision, history, values, .. } = self.direct;
         let observed = api.observe(project, &machines_of(revision)).await?;
-        let planned = plan(revision, history, &observed, values);
+        let planned = plan(revision, history, &observed, values, access_steps);
         Ok((observed, planned))
     }
 

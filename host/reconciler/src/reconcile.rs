@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use telegraft_project::{ObservedCluster, Plan, Step};
+use telegraft_project::{AccessSteps, ObservedCluster, Plan, Step};
 use telegraft_proto::v1::{
     GetRollout, Project, RevisionProgress, Rollout, revision_progress::State, rollout, rollouts_client::RolloutsClient,
 };
@@ -30,7 +30,7 @@ pub trait Driver: Sync {
     /// The cluster.
     fn api(&self) -> &ClusterApi;
     /// Observes the cluster, and plans what is left.
-    fn plan(&self) -> impl Future<Output = Result<(ObservedCluster, Plan), Status>> + Send;
+    fn plan(&self, access_steps: AccessSteps) -> impl Future<Output = Result<(ObservedCluster, Plan), Status>> + Send;
     /// Carries out a step, like [`ClusterApi::apply_change`]. `observed` is the state from which the step was planned.
     fn apply_step(
         &self,
@@ -48,6 +48,8 @@ pub trait Driver: Sync {
 pub async fn reconcile(driver: &impl Driver, progress: RevisionProgress, retry_timeout: Duration) -> RevisionProgress {
     let mut reconciler = Reconciler {
         driver,
+        // Rollouts come after all steps that set access.
+        access_steps_left: (progress.rollout != 0).then_some(0),
         progress,
         fewest_steps_left: u32::MAX,
         failing_since: None,
@@ -109,6 +111,8 @@ pub fn step_target(progress: &RevisionProgress) -> &str {
 struct Reconciler<'d, D> {
     driver: &'d D,
     progress: RevisionProgress,
+    /// Number of steps that set access and are still to be made; `None` until that is known.
+    access_steps_left: Option<usize>,
     /// The fewest steps that were ever left. Only getting below this counts as progress.
     fewest_steps_left: u32,
     /// When the first transient failure since the last progress happened.
@@ -127,11 +131,13 @@ impl<D: Driver> Reconciler<'_, D> {
         if self.progress.rollout != 0 {
             self.finish_step().await?;
         }
-        let (observed, Plan { steps, obstacles, record, resized, .. }) = self.driver.plan().await?;
+        let access_steps = if self.access_steps_left == Some(0) { AccessSteps::Made } else { AccessSteps::Pending };
+        let (observed, Plan { steps, obstacles, record, resized, .. }) = self.driver.plan(access_steps).await?;
         if !obstacles.is_empty() {
             self.progress.step.clear();
             return Err(Status::failed_precondition(obstacles.join("\n")));
         }
+        self.access_steps_left = Some(steps.iter().filter(|step| step.change.sets_access()).count());
         let steps_left = u32::try_from(steps.len()).unwrap_or(u32::MAX);
         // A step may have been made although its reply or its report was lost.
         self.progress.steps = self.progress.steps.max(self.progress.steps_done.saturating_add(steps_left));
@@ -146,6 +152,7 @@ impl<D: Driver> Reconciler<'_, D> {
             }
         }
         for step in steps {
+            let sets_access = step.change.sets_access();
             self.progress.step = describe_step(&step.target, &step.text);
             self.driver.report(&self.progress);
             if let Some(rollout) = self.driver.apply_step(step, &observed).await? {
@@ -154,6 +161,7 @@ impl<D: Driver> Reconciler<'_, D> {
                 self.progress.why.clear();
                 self.driver.report(&self.progress);
             }
+            self.access_steps_left = self.access_steps_left.map(|left| left - usize::from(sets_access));
             self.finish_step().await?;
         }
         Ok(steps_left == 0)
@@ -267,7 +275,7 @@ mod tests {
             &self.api
         }
 
-        async fn plan(&self) -> Result<(ObservedCluster, Plan), Status> {
+        async fn plan(&self, _: AccessSteps) -> Result<(ObservedCluster, Plan), Status> {
             let (target, text, details, dry_runs) = Default::default();
             let step = Step { target, text, details, dry_runs, change: Change::Replicas(3) };
             let mut plan = Plan::default();

@@ -1,11 +1,18 @@
 //! No deployment, rollback or return gives access back unless somebody has asked for that.
 
-use std::fs;
+use std::{fs, path::PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
+use telegraft_tests::process;
 
-use super::Desk;
-use crate::access::closed::{ADMIN, refused};
+use super::{
+    Desk,
+    revisions::{create_blocked, until_blocked},
+};
+use crate::{
+    access::closed::{ADMIN, refused},
+    webhooks::Endpoint,
+};
 
 const PROJECT: &str = r#"name = "desk"
 domains = ["desk.test"]
@@ -20,6 +27,8 @@ destinations = ["https://mail.example"]
 secrets.hook = { dev = "for-dev" }
 "#;
 const FLAG: &str = "--allow-wider-access";
+const SECRET_GAIN: &str = "give front the secret mail";
+const WEBHOOK_GAIN: &str = "send the events of front to the webhook sent";
 
 async fn deployed() -> Result<Desk> {
     let desk = Desk::start(1).await?;
@@ -31,6 +40,28 @@ async fn deployed() -> Result<Desk> {
 async fn deploy(desk: &Desk, project: &str) -> Result<()> {
     fs::write(desk.0.file("telegraft.toml"), project)?;
     desk.deploy("").await.map(drop)
+}
+
+/// Deploys the project with a further secret and a webhook. Returns its file.
+async fn deploy_with_hidden_values(desk: &Desk) -> Result<String> {
+    let url = Endpoint::start(None).await?.url;
+    let secret = "secrets.mail = { variable = 'MAIL_KEY', destinations = ['https://mail.example'] }";
+    let project = format!("{PROJECT}{secret}\nwebhooks.sent.url = '{url}/sent'\n");
+    process::set_variable("MAIL_KEY", "the-key-for-mail");
+    desk.run("secret set hook --machine front --for-routes --file FOLDER/hook").await?;
+    deploy(desk, &project).await?;
+    Ok(project)
+}
+
+/// Deploys revision 1, and writes a project whose revision waits until the returned files are removed. It has a new
+/// module, and a further permission for the role.
+async fn before_blocked_revision() -> Result<(Desk, Vec<PathBuf>)> {
+    let desk = Desk::start(3).await?;
+    let (_, blocks) = create_blocked(&desk, "front").await?;
+    let project = deploy_with_hidden_values(&desk).await?.replace(r#""sql"]"#, r#""sql", "inspect"]"#);
+    fs::write(desk.0.file("telegraft.toml"), format!("{project}replicas = 3\n"))?;
+    desk.edit(b'B')?;
+    Ok((desk, blocks))
 }
 
 /// Checks that `deploy` stops at exactly these gains.
@@ -74,6 +105,30 @@ async fn what_an_operator_has_taken_away_returns_only_on_request() -> Result<()>
     desk.run("role set support --permissions read").await?;
     desk.deploy(&format!("--revision 1 {FLAG}")).await?;
     ensure!(has_sql(&desk, &agent).await?);
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_an_operator_takes_away_during_a_deployment_stays_away() -> Result<()> {
+    let (desk, blocks) = before_blocked_revision().await?;
+    let revoke = async {
+        until_blocked(&desk).await?;
+        desk.run("role set support --permissions read,inspect").await?;
+        desk.run("grant remove --from-machine front").await?;
+        desk.run("secret remove mail --machine front").await?;
+        desk.run("destination remove https://mail.example --machine front").await?;
+        desk.run("webhook remove sent").await?;
+        blocks.iter().try_for_each(fs::remove_file).context("unblocking")
+    };
+    tokio::try_join!(desk.deploy(""), revoke)?;
+    let missing = [
+        "give the role support the permission sql",
+        "give front the grant write@office",
+        "let front call https://mail.example",
+        SECRET_GAIN,
+        WEBHOOK_GAIN,
+    ];
+    check_stop(&desk, "--revision 2", &missing).await?;
     desk.0.cluster.passed()
 }
 

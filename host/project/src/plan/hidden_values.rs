@@ -156,7 +156,8 @@ impl Planner<'_> {
             secret_in(Some(was), name)
                 .is_some_and(|was| was.variable == *variable && same_items(&was.destinations, destinations))
         };
-        self.spares_removal(machines, &format!("secret {name}"), is_same)
+        let what = &format!("secret {name}");
+        self.spares_access(&ValueConflict { machines, what, actual: "removed", is_initial: false }, is_same)
     }
 
     /// Adds the step that changes a secret's destinations, unless the ones that it `has` are an operator's and are
@@ -172,7 +173,7 @@ impl Planner<'_> {
         let is_same = |was: &WantedMachines| {
             secret_in(Some(was), name).is_some_and(|was| same_items(&was.destinations, destinations))
         };
-        if !self.spares(&ValueConflict { machines, what, actual: has, is_initial: false }, is_same) {
+        if !self.spares_access(&ValueConflict { machines, what, actual: has, is_initial: false }, is_same) {
             let text = format!("set the destinations of the secret {name}: {}", destinations.join(", "));
             self.add_step(machines, text, Change::SecretDestinations(name.clone(), destinations.clone()));
         }
@@ -354,6 +355,10 @@ impl Planner<'_> {
         if !self.is_set_up(machines) {
             // The machines are new, or were dropped together with their webhooks.
             return self.create_webhook(machines, wanted);
+        }
+        // A stored revision has a webhook's URL only if its submission has planned to create the webhook.
+        if self.is_late_revocation(self.given_value(Kind::WebhookUrl, machines, name).is_none()) {
+            return;
         }
         if self.may_be_lost_in_restore(machines, wanted) {
             // This is only a note, because an obstacle would hold up the fix that is deployed after a restore.

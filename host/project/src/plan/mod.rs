@@ -33,14 +33,20 @@ use crate::{
     differences::serving_differences,
     history::{deployment, machines_of, module_for},
     observed::ObservedCluster,
-    steps::{Change, Step},
+    steps::{AccessSteps, Change, Step},
 };
 
 /// What is left to do for a revision that is stored. `values` are the hidden values of
 /// [`PlannedRevision`](crate::PlannedRevision).
 #[must_use]
-pub fn plan(revision: &Revision, history: &[Revision], observed: &ObservedCluster, values: &[HiddenValue]) -> Plan {
-    make_plan(Planner::new(Purpose::Progress, revision, history, observed, values))
+pub fn plan(
+    revision: &Revision,
+    history: &[Revision],
+    observed: &ObservedCluster,
+    values: &[HiddenValue],
+    access_steps: AccessSteps,
+) -> Plan {
+    make_plan(Planner { access_steps, ..Planner::new(Purpose::Progress, revision, history, observed, values) })
 }
 
 /// All that differs between a revision and the cluster. The steps are only to be shown: they lack hidden values.

@@ -15,7 +15,7 @@ use telegraft_proto::{
 use crate::{
     history::{PriorRevisions, entries, entry},
     observed::{ObservedCluster, narrowness},
-    steps::{Change, Step},
+    steps::{AccessSteps, Change, Step},
     trials::Trial,
 };
 
@@ -81,7 +81,7 @@ pub(super) enum Purpose {
     /// refused.
     Submission,
     /// A later plan of a stored revision. It follows the submission's decisions, because by now the revision's own
-    /// steps would look like changes by operators.
+    /// steps would look like changes by operators. It also spares access that an operator has taken away meanwhile.
     Progress,
     /// A comparison that is only shown. It spares nothing.
     Drift,
@@ -97,6 +97,7 @@ pub(super) struct Planner<'a> {
     pub past: PriorRevisions<'a>,
     pub observed: &'a ObservedCluster,
     pub values: &'a [HiddenValue],
+    pub access_steps: AccessSteps,
     /// The revision's machines. A prefix comes before all that it covers.
     pub entries: Vec<&'a WantedMachines>,
     /// The cluster's record of the project.
@@ -154,6 +155,7 @@ impl<'a> Planner<'a> {
             past: PriorRevisions::before(revision.number, history),
             observed,
             values,
+            access_steps: AccessSteps::Pending,
             entries,
             before: before.unwrap_or_else(|| Project { name: observed.project.clone(), ..Project::default() }),
             owned: BTreeSet::new(),
@@ -223,6 +225,26 @@ impl<'a> Planner<'a> {
     /// Like [`Self::spares`], for something that the file has and the cluster lacks: whether it stays removed.
     pub fn spares_removal(&mut self, machines: &str, what: &str, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
         self.spares(&ValueConflict { machines, what, actual: "removed", is_initial: false }, is_same)
+    }
+
+    /// Like [`Self::spares`], for a grant, a destination or a secret.
+    pub fn spares_access(&mut self, conflict: &ValueConflict<'_>, is_same: impl Fn(&WantedMachines) -> bool) -> bool {
+        self.spares_access_in_file(conflict, |was| entry(was, conflict.machines).is_some_and(&is_same))
+    }
+
+    /// Like [`Self::spares_access`], for access in any part of the file.
+    pub fn spares_access_in_file(&mut self, conflict: &ValueConflict<'_>, is_same: impl Fn(&Revision) -> bool) -> bool {
+        // A submission plans no step for access that the file has not edited.
+        let is_unedited = self.revision.kind() == Kind::Deployment && self.past.all_have(&is_same);
+        self.is_late_revocation(is_unedited) || self.spares_in_file(conflict, is_same)
+    }
+
+    /// Whether the cluster's access differs from the file's because an operator has changed it while the revision runs.
+    /// That is so if no step for it is left: either all were made, or the submission `has_planned_none`.
+    pub fn is_late_revocation(&self, has_planned_none: bool) -> bool {
+        self.purpose == Purpose::Progress
+            && !self.revision.for_dev
+            && (has_planned_none || self.access_steps == AccessSteps::Made)
     }
 
     /// Whether a template exists, or a machine has a module or is deferred. If not, missing settings and webhooks are

@@ -42,7 +42,7 @@ impl<'a> Planner<'a> {
             let conflict = ValueConflict { machines: project, what, actual: has, is_initial: false };
             let is_same = |was: &WantedRole| was.name == *name && same_items(&was.permissions, permissions);
             if existing.is_some_and(|existing| same_items(&existing.permissions, permissions))
-                || self.spares_in_file(&conflict, |was| roles(was).iter().any(is_same))
+                || self.spares_access_in_file(&conflict, |was| roles(was).iter().any(is_same))
             {
                 continue;
             }
@@ -87,7 +87,9 @@ impl<'a> Planner<'a> {
             let what = &format!("destination {}", new.pattern);
             let has = if found.is_some() { "with other networks" } else { "removed" };
             let differing = ValueConflict { machines, what, actual: has, is_initial: false };
-            if !found.is_some_and(is_same) && !self.spares(&differing, |was| was.destinations.iter().any(is_same)) {
+            if !found.is_some_and(is_same)
+                && !self.spares_access(&differing, |was| was.destinations.iter().any(is_same))
+            {
                 let change = Change::Allow(Destination { machines: machines.clone(), ..new.clone() });
                 self.add_step(machines, format!("allow the destination {}", new.pattern), change);
             }
@@ -111,9 +113,11 @@ impl<'a> Planner<'a> {
             if let Some(called) = called.filter(|called| role == "write" && !is_own(called)) {
                 self.plan.notes.push(format!("{machines} may call {called}, which is not in the project"));
             }
+            let what = &format!("grant {grant}");
+            let conflict = ValueConflict { machines, what, actual: "removed", is_initial: false };
             if has.contains(grant)
                 || added.contains(grant)
-                || self.spares_removal(machines, &format!("grant {grant}"), |was| was.grants.contains(grant))
+                || self.spares_access(&conflict, |was| was.grants.contains(grant))
             {
                 continue;
             }

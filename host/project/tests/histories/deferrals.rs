@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use telegraft_project::{
-    Change, Plan, PlannedRevision, Step, catch_up, draft, machines_of, owed_machines, plan, plan_submission,
+    AccessSteps, Change, Plan, PlannedRevision, Step, catch_up, draft, machines_of, owed_machines, plan,
+    plan_submission,
 };
 use telegraft_proto::v1::{
     DeployProject, OwedMachine, Revision, RevisionProgress, revision::Kind, revision_progress::State,
@@ -130,8 +131,10 @@ impl Shop {
         }
         self.begin(&derived, derived.plan.steps.len() / 2);
         let revision = derived.revision;
-        let fresh =
-            |shop: &Self| plan(&revision, &shop.stored, &shop.cluster.observe("shop", &machines_of(&revision)), &[]);
+        let fresh = |shop: &Self| {
+            let observed = shop.cluster.observe("shop", &machines_of(&revision));
+            plan(&revision, &shop.stored, &observed, &[], AccessSteps::Pending)
+        };
         let rest = fresh(self);
         self.apply_steps(&rest.steps);
         let last = fresh(self);

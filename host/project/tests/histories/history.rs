@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use telegraft_project::{
-    Change, DraftError, PlannedRevision, Step, access_obstacle, draft, drift, machines_of, plan, plan_submission,
+    AccessSteps, Change, DraftError, PlannedRevision, Step, access_obstacle, draft, drift, machines_of, plan,
+    plan_submission,
 };
 use telegraft_proto::v1::{self, DeployProject, RevisionProgress, revision_progress::State as Progress};
 
@@ -260,7 +261,8 @@ impl History {
         let succeeds = self.rng.random_bool(0.7);
         if succeeds {
             for is_last in [false, true] {
-                let fresh = plan(revision, &self.stored, &self.cluster.observe("shop", &machines_of(revision)), values);
+                let observed = self.cluster.observe("shop", &machines_of(revision));
+                let fresh = plan(revision, &self.stored, &observed, values, AccessSteps::Pending);
                 assert!(
                     fresh.obstacles.is_empty() && (fresh.steps.is_empty() || !is_last),
                     "it does not end: {fresh:#?}"

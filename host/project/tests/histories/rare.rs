@@ -1,6 +1,6 @@
 //! Histories that chance seldom plays, or that the model cannot tell apart.
 
-use telegraft_project::{ObservedCluster, Plan, PlannedRevision, draft, drift, plan, plan_submission};
+use telegraft_project::{AccessSteps, ObservedCluster, Plan, PlannedRevision, draft, drift, plan, plan_submission};
 use telegraft_proto::v1::{
     DeployProject, Revision, RevisionProgress, Rollout, revision::Kind, revision_progress::State, rollout,
 };
@@ -99,6 +99,34 @@ fn what_an_operator_has_removed_returns_only_with_an_edit_or_a_numbered_revision
 }
 
 #[test]
+fn access_that_an_operator_removes_between_two_plans_stays_removed() {
+    for (path, value, key) in [
+        ("roles.clerk", "['read']", "- role clerk"),
+        ("machines.team/*.grants", "['read@other']", "team/* grant read@other"),
+        ("machines.team/*.destinations", "['https://a']", "team/* destination https://a"),
+        ("machines.team/*.secrets.pay.variable", "'PAY'", "team/* secret pay"),
+        ("machines.team/*.webhooks.feed.url", "'https://a/in'", "team/* webhook feed"),
+    ] {
+        let mut teams = Teams::deployed();
+        let access_steps_left = |teams: &Teams, running: &PlannedRevision, access_steps| {
+            let later = plan(&running.revision, &teams.stored, &teams.observe(), &running.values, access_steps);
+            assert!(later.obstacles.is_empty(), "{key}: {later:?}");
+            later.steps.iter().filter(|step| step.change.sets_access()).count()
+        };
+        // The revision that adds it sets it only once.
+        let adding = teams.edit(path, value);
+        assert_eq!(access_steps_left(&teams, &adding, AccessSteps::Pending), 1, "{key}");
+        assert_eq!(access_steps_left(&teams, &adding, AccessSteps::Made), 0, "{key}");
+
+        // A revision that only changes the module never sets it, also not under a new leader.
+        teams.deploy(path, value);
+        let rebuilt = teams.edit(MODULE, "'b1'");
+        assert!(teams.cluster.state.facts.remove(key).is_some(), "{key}");
+        assert_eq!(access_steps_left(&teams, &rebuilt, AccessSteps::Pending), 0, "{key}");
+    }
+}
+
+#[test]
 fn a_webhook_that_is_missing_after_a_restore_stops_no_deployment_and_returns_on_request() {
     for is_in_backup in [true, false] {
         let mut teams = Teams::deployed();
@@ -112,7 +140,7 @@ fn a_webhook_that_is_missing_after_a_restore_stops_no_deployment_and_returns_on_
         assert!(told.notes.concat().contains("the webhook feed of team/vip is missing"), "{told:?}");
         teams.deploy(MODULE, "'b1'");
         assert_eq!(teams.cluster.state.get("team/vip webhook feed"), None);
-        let fresh = plan(&teams.stored[0], &teams.stored, &teams.observe(), &[]);
+        let fresh = plan(&teams.stored[0], &teams.stored, &teams.observe(), &[], AccessSteps::Pending);
         assert!(fresh.steps.is_empty() && fresh.obstacles.is_empty(), "{fresh:?}");
         let back = teams.submit(DeployProject { revision: 4, ..DeployProject::default() });
         assert_eq!(actions(&back.plan), ["webhook"]);
@@ -146,7 +174,7 @@ fn a_removed_secret_stays_so_although_its_prefix_has_one_of_that_name() {
         assert!(teams.cluster.state.facts.remove("team/vip secret pay").is_some());
         teams.deploy(MODULE, "'b1'");
         assert_eq!(teams.cluster.state.get("team/vip secret pay"), None);
-        let fresh = plan(&teams.stored[0], &teams.stored, &teams.observe(), &[]);
+        let fresh = plan(&teams.stored[0], &teams.stored, &teams.observe(), &[], AccessSteps::Pending);
         assert!(fresh.steps.is_empty() && fresh.obstacles.is_empty(), "{fresh:?}");
         let back = teams.submit(DeployProject { revision: 4, manifest: None, ..teams.request() });
         assert_eq!(actions(&back.plan), ["secret"]);
@@ -191,7 +219,7 @@ fn a_rollback_shuts_out_the_late_steps_of_a_rollout_that_has_changed_nothing_yet
     assert_eq!(actions(&back.plan), ["cancel", "rollback"]);
 
     let mut observed = ObservedCluster { rollouts: vec![listed(1, "b1", rollout::State::Canceled)], ..teams.observe() };
-    assert_eq!(actions(&plan(&back.revision, &teams.stored, &observed, &[])), ["rollback"]);
+    assert_eq!(actions(&plan(&back.revision, &teams.stored, &observed, &[], AccessSteps::Pending)), ["rollback"]);
     observed.rollouts.push(listed(2, "a1", rollout::State::Done));
-    assert_eq!(actions(&plan(&back.revision, &teams.stored, &observed, &[])), [""; 0]);
+    assert_eq!(actions(&plan(&back.revision, &teams.stored, &observed, &[], AccessSteps::Pending)), [""; 0]);
 }

@@ -13,7 +13,7 @@ use prost::Message as _;
 use telegraft_conditions::Subject;
 use telegraft_directory::{ClusterFeature, State};
 use telegraft_ports::truncate_text;
-use telegraft_project::{Change, ObservedCluster, Plan, Step, machines_of, owed_machines, plan};
+use telegraft_project::{AccessSteps, Change, ObservedCluster, Plan, Step, machines_of, owed_machines, plan};
 use telegraft_proto::{
     Selector,
     internal::{ReportRevision, RevisionFence, RevisionRun, Rule, directory_command::Body, rollout_record},
@@ -276,12 +276,12 @@ impl Driver for RevisionDriver<'_> {
         &self.api
     }
 
-    async fn plan(&self) -> Result<(ObservedCluster, Plan), Status> {
+    async fn plan(&self, access_steps: AccessSteps) -> Result<(ObservedCluster, Plan), Status> {
         self.fenced.get_or_try_init(|| self.fence_unfinished_machines()).await?;
         let values = self.hidden_values().await?;
         let hasher = Hasher::new(self.deployments.keys.current(), self.project, Some(&self.revision));
         let observed = hasher.observe(&self.api, self.requester.host, &self.revision).await?;
-        let planned = block_in_place(|| plan(&self.revision, &self.history, &observed, &values));
+        let planned = block_in_place(|| plan(&self.revision, &self.history, &observed, &values, access_steps));
         Ok((observed, planned))
     }
 
