@@ -133,6 +133,38 @@ async fn what_an_operator_takes_away_during_a_deployment_stays_away() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn repeating_a_failed_revision_returns_no_secret_and_no_webhook() -> Result<()> {
+    let (desk, blocks) = before_blocked_revision().await?;
+    let cancel = async {
+        until_blocked(&desk).await?;
+        desk.run("deploy FOLDER --cancel").await
+    };
+    let (ran, _) = tokio::try_join!(desk.0.run(1, ADMIN, "deploy FOLDER"), cancel)?;
+    refused(&ran, &["revision 2 has ended"])?;
+    desk.run("secret remove mail --machine front").await?;
+    desk.run("webhook remove sent").await?;
+    check_stop(&desk, "--revision 2", &[SECRET_GAIN, WEBHOOK_GAIN]).await?;
+    blocks.iter().try_for_each(fs::remove_file)?;
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dropped_machine_gets_its_webhook_again_only_on_request() -> Result<()> {
+    let desk = Desk::start(1).await?;
+    let project = deploy_with_hidden_values(&desk).await?;
+    desk.run("webhook remove sent").await?;
+    desk.run("machine drop front --yes").await?;
+    check_stop(&desk, "", &[WEBHOOK_GAIN]).await?;
+
+    // The flag asks for the webhook, and so does an edit of it.
+    let creation = "webhook front".to_owned();
+    ensure!(desk.deploy(&format!("--dry-run {FLAG}")).await?.contains(&creation));
+    fs::write(desk.0.file("telegraft.toml"), project.replace("/sent'", "/moved'"))?;
+    ensure!(desk.deploy("").await?.contains(&creation));
+    desk.0.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn going_back_opens_no_route_and_returns_no_grant() -> Result<()> {
     let desk = deployed().await?;
     let hook = r#"routes."POST /hook" = { machine = "front", method = "Take", public = true }"#;

@@ -44,7 +44,7 @@ pub fn access_obstacle(
         // The cluster lacks a right that the file had already, so an operator has taken it away.
         let past = PriorRevisions::before(revision.number, history);
         for earlier in std::iter::once(past.deployed?).chain(past.failed) {
-            let listed = Rights::listed_in(earlier).0;
+            let listed = Rights::listed_in(earlier, revision).0;
             gained_rights.retain(|right| listed.contains(right));
         }
         "remove that from the project's file"

@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use telegraft_proto::v1::{Destination, Revision, access_entry::Kind};
+use telegraft_proto::v1::{Destination, Revision, WantedMachines, access_entry::Kind};
 
 use crate::{
-    history::{entries, roles},
+    history::{entries, entry, roles},
     observed::ObservedCluster,
+    plan::{has_secret, has_webhook},
     steps::{Change, Step},
 };
 
@@ -89,14 +90,23 @@ impl<'a> Rights<'a> {
         rights
     }
 
-    /// The rights that a revision's file lists as parts of a value. Editing one part makes a plan set all of them.
-    /// Secrets and webhooks are no such parts: an edit of a removed one asks for it to be created.
-    pub fn listed_in(revision: &'a Revision) -> Self {
+    /// The rights that the file of an `earlier` revision lists. A secret or a webhook counts only if the `new` revision
+    /// has it in the same form, because an edit of a removed one asks for it to be created.
+    pub fn listed_in(earlier: &'a Revision, new: &'a Revision) -> Self {
         let mut rights = Self::default();
-        for role in roles(revision) {
+        for WantedMachines { machines, secrets, webhooks, .. } in entries(new) {
+            let was = entry(earlier, machines);
+            for secret in secrets.iter().filter(|secret| has_secret(was, secret)) {
+                rights.0.insert(Right::Secret { machines, name: &secret.name });
+            }
+            for webhook in webhooks.iter().filter(|webhook| has_webhook(was, webhook)) {
+                rights.0.insert(Right::Webhook { machines, name: &webhook.name });
+            }
+        }
+        for role in roles(earlier) {
             rights.add_role(&role.name, &role.permissions);
         }
-        for entry in entries(revision) {
+        for entry in entries(earlier) {
             rights.add_grants(&entry.machines, &entry.grants);
             for destination in &entry.destinations {
                 rights.add_destination(&entry.machines, destination);

@@ -59,8 +59,14 @@ fn are_url_hashes_comparable(was: &WantedWebhook, is: &WantedWebhook) -> bool {
     was.url_hash.split_once(':').zip(is.url_hash.split_once(':')).is_some_and(|(was, is)| was.0 == is.0)
 }
 
+/// Whether an earlier revision's entry has the `wanted` secret in the same form.
+pub(crate) fn has_secret(machines: Option<&WantedMachines>, wanted: &WantedSecret) -> bool {
+    secret_in(machines, &wanted.name)
+        .is_some_and(|was| was.variable == wanted.variable && same_items(&was.destinations, &wanted.destinations))
+}
+
 /// Whether an earlier revision's entry has the `wanted` webhook in the same form, as far as the cluster can tell.
-fn has_webhook(machines: Option<&WantedMachines>, wanted: &WantedWebhook) -> bool {
+pub(crate) fn has_webhook(machines: Option<&WantedMachines>, wanted: &WantedWebhook) -> bool {
     webhook_in(machines, &wanted.name).is_some_and(|was| {
         was.url == wanted.url
             && (was.url_hash == wanted.url_hash || !are_url_hashes_comparable(was, wanted))
@@ -147,17 +153,10 @@ impl Planner<'_> {
 
     /// Whether machines stay without a secret of their own: an operator has removed it, and the file has not changed it
     /// since.
-    fn spares_secret(
-        &mut self,
-        machines: &str,
-        WantedSecret { name, destinations, variable, .. }: &WantedSecret,
-    ) -> bool {
-        let is_same = |was: &WantedMachines| {
-            secret_in(Some(was), name)
-                .is_some_and(|was| was.variable == *variable && same_items(&was.destinations, destinations))
-        };
-        let what = &format!("secret {name}");
-        self.spares_access(&ValueConflict { machines, what, actual: "removed", is_initial: false }, is_same)
+    fn spares_secret(&mut self, machines: &str, wanted: &WantedSecret) -> bool {
+        let what = &format!("secret {}", wanted.name);
+        let conflict = ValueConflict { machines, what, actual: "removed", is_initial: false };
+        self.spares_access(&conflict, |was| has_secret(Some(was), wanted))
     }
 
     /// Adds the step that changes a secret's destinations, unless the ones that it `has` are an operator's and are
@@ -353,7 +352,8 @@ impl Planner<'_> {
     fn plan_missing_webhook(&mut self, machines: &str, wanted: &WantedWebhook) {
         let name = &wanted.name;
         if !self.is_set_up(machines) {
-            // The machines are new, or were dropped together with their webhooks.
+            // The machines are new, or were dropped together with their webhooks. An operator may have removed the
+            // webhook before the drop, so `access_obstacle` stops at one that the file has had before.
             return self.create_webhook(machines, wanted);
         }
         // A stored revision has a webhook's URL only if its submission has planned to create the webhook.

@@ -20,6 +20,7 @@ mod rules;
 
 use std::collections::BTreeSet;
 
+pub(crate) use hidden_values::{has_secret, has_webhook};
 pub use planner::Plan;
 pub(crate) use planner::overwrite_advice;
 use telegraft_directory::{ClusterFeature, has_full_manifest, project_conflict};
