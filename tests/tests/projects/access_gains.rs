@@ -181,6 +181,10 @@ async fn going_back_opens_no_route_and_returns_no_grant() -> Result<()> {
         desk.deploy(&format!("--rollback {FLAG}")).await?;
     }
 
+    deploy(&desk, &PROJECT.replace("desk.test", "moved.test")).await?;
+    check_stop(&desk, "--rollback", &["serve the domain desk.test again"]).await?;
+    desk.deploy(&format!("--rollback {FLAG}")).await?;
+
     // A rollback that only closes something needs no flag, and neither does deploying the same file after it.
     let wider = PROJECT.replace(hook, &format!("{hook}\n{}", hook.replace("/hook", "/more")));
     deploy(&desk, &wider).await?;

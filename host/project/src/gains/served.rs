@@ -17,6 +17,9 @@ use crate::differences::bracketed_list;
 /// Describes each thing that callers may do under `wanted`, but not under `present`.
 pub(super) fn gains(present: &Deployment, wanted: &Deployment) -> Vec<String> {
     let mut gains = Vec::new();
+    for domain in wanted.domains.iter().filter(|domain| !present.domains.contains(domain)) {
+        gains.push(format!("serve the domain {domain} again"));
+    }
     for entry in wanted.visitors.iter().flat_map(|rules| &rules.open) {
         let open_now = present.visitors.as_ref().map(|rules| open_methods(rules, &entry.machines)).unwrap_or_default();
         for method in entry.methods.iter().filter(|method| !open_now.contains(method)) {
