@@ -81,6 +81,13 @@ impl Server {
         if request.path == "/mute" {
             return until_closed(socket).await;
         }
+        if request.path.starts_with("/broken") {
+            // The connection closes without HTTP's last chunk.
+            let head = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked";
+            let events = "data: a\n\ndata: [DONE]\n\n";
+            socket.write_all(format!("{head}\r\n\r\n{:x}\r\n{events}\r\n", events.len()).as_bytes()).await?;
+            return Ok(());
+        }
         socket.write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n").await?;
         let (count, pause_ms) = match request.path.as_str() {
             "/slow" => (50, 100),
@@ -251,4 +258,27 @@ async fn a_response_that_keeps_arriving_after_the_timeout_is_not_requested_again
     ensure!(ended.status == 200 && ended.body == "data: .\n\n".repeat(50), "{ended:?}");
     ensure!(server.requests.load(SeqCst) == 1);
     tellers.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_finished_answer_whose_connection_breaks_is_not_requested_again() -> Result<()> {
+    // So many calls have to wait for their turns when their connections break.
+    const CALLS: u32 = 20;
+    let tables = "[destinations]\nloopback = true\n".to_owned();
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    cluster.install(scribe::MODULE).await?;
+    let client = Client::new(cluster.clients().iter().map(|host| host.address().to_string()), Options::default())?;
+    let server = Server::start().await?;
+    let paths: Vec<String> = (0..CALLS).map(|number| format!("/broken/{number}")).collect();
+    for path in &paths {
+        let question = Question { id: path.clone(), url: format!("{}{path}", server.url), ..Question::default() };
+        client.write::<()>(scribe::ASK, &question).await?;
+    }
+    for path in &paths {
+        let answer = watch_until(&client, path, |answer| answer.results > 0).await?;
+        ensure!(answer.code == Code::Cancelled as u32 && answer.text == "a[DONE]", "{answer:?}");
+    }
+    let requests = server.requests.load(SeqCst);
+    ensure!(requests == CALLS, "{CALLS} calls have made {requests} requests");
+    cluster.passed()
 }

@@ -7,6 +7,8 @@
 //! If a call's attempts are limited, each is *recorded* in the log before it is sent, so that the next leader knows how
 //! many are left. The attempt counts as in flight from the proposal of its record on. So a leader that fails uses up
 //! attempts only of the calls that it was about to send.
+//!
+//! A retry is *held* until the parts of the attempt before it are applied, because their handler may end the call.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -57,6 +59,8 @@ struct PendingRequest {
     retries: RetryState,
     /// The number of the newest attempt that the log has recorded for this sender, or 0.
     recorded_attempt: u32,
+    /// The number in the [`ResultQueue`] of the entry that follows the parts of its failed attempts, or 0.
+    interruption_entry: u64,
     failure: Option<Arc<str>>,
     due_us: u64,
 }
@@ -178,6 +182,8 @@ pub(super) struct Requests {
     awaited_records: BTreeMap<u64, u32>,
     /// The calls whose records are applied, and whose attempts the driver has yet to take.
     recorded: VecDeque<(Slot, Arc<str>)>,
+    /// The calls that are due, but held.
+    held_calls: Vec<u64>,
     /// Whether all replicas know records of attempts.
     pub records_attempts: bool,
     sender_index: Index,
@@ -194,6 +200,7 @@ impl Requests {
             in_flight: BTreeMap::new(),
             awaited_records: BTreeMap::new(),
             recorded: VecDeque::new(),
+            held_calls: Vec::new(),
             records_attempts: true,
             sender_index,
             turns: ReadyQueue::default(),
@@ -217,6 +224,7 @@ impl Requests {
             body_bytes: call.body_bytes,
             retries,
             recorded_attempt: 0,
+            interruption_entry: 0,
             failure: None,
             due_us: now_us,
         };
@@ -293,6 +301,16 @@ impl Requests {
         names.iter().for_each(|name| self.reschedule(name, now_us));
     }
 
+    /// Lets the held calls take their turns again, because further entries may have been applied.
+    pub fn requeue_held_calls(&mut self, now_us: u64) {
+        for id in std::mem::take(&mut self.held_calls) {
+            let Some(waiting) = self.calls.get(&id) else { continue };
+            let name = waiting.destination.clone();
+            self.destinations.entry(name.clone()).or_default().due.insert((waiting.due_us, id));
+            self.reschedule(&name, now_us);
+        }
+    }
+
     /// When there may be a request to send; `None` if only a change or the end of an attempt can bring one.
     pub fn next_us(&self) -> Option<u64> {
         if self.recorded.is_empty() { self.next_turn_us() } else { Some(0) }
@@ -321,11 +339,16 @@ impl Requests {
     }
 
     /// Deals with a destination's earliest call. Returns its slot if an attempt is to be made. Returns `None` if the
-    /// call has no time or attempt left, has shared the failure of a server that is down, or waits for its record.
+    /// call is held, has no time or attempt left, has shared the failure of a server that is down, or waits for its
+    /// record.
     fn start_or_fail_next(&mut self, name: &Arc<str>, results: &mut ResultQueue, now_us: u64) -> Option<Slot> {
         let destination = self.destinations.get_mut(name)?;
         let (due_us, id) = destination.due.pop_first()?;
         let waiting = self.calls.get_mut(&id)?;
+        if !results.is_applied(waiting.interruption_entry) {
+            self.held_calls.push(id);
+            return None;
+        }
         let outcome = if now_us > waiting.retries.give_up_us {
             Some(waiting.expired_outcome())
         } else if !waiting.retries.has_attempts() {
@@ -390,6 +413,7 @@ impl Requests {
         }
         if self.open_responses.close(id) {
             self.interrupt_parts(id, results);
+            self.calls.entry(id).and_modify(|waiting| waiting.interruption_entry = results.newest_entry());
         }
     }
 
@@ -420,4 +444,40 @@ impl Requests {
 fn attempt_record(id: u64, number: u32, sender_index: Index) -> EndedCall {
     let result = CallResult { id, ..CallResult::default() }.encode_to_vec().into();
     EndedCall { result, sender_index, begun_attempt: number, ..EndedCall::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CALL: u64 = 1;
+    /// A time at which each pause is over.
+    const LATER_US: u64 = 1_000_000;
+
+    #[test]
+    fn a_retry_waits_until_the_parts_before_it_are_applied() {
+        for is_canceled in [false, true] {
+            let mut requests = Requests::new(1);
+            let mut results = ResultQueue::default();
+            let request = OutgoingRequest { give_up_after_ms: 60_000, ..OutgoingRequest::default() };
+            requests.add(&OutgoingCall { id: CALL, ..OutgoingCall::default() }, &request, false, 0);
+            assert!(requests.next_request(&mut results, 0).is_some());
+            assert!(requests.add_part(CALL, Bytes::from_static(b"data: [DONE]\n\n"), &mut results));
+            requests.finish_attempt(CALL, Attempt::Broken("reset".to_owned()), &mut results, 0);
+
+            let unapplied = results.take(0).unwrap();
+            results.finish_proposal(unapplied, 0);
+            requests.requeue_held_calls(0);
+            assert!(results.take(LATER_US).is_some());
+            assert!(requests.next_request(&mut results, LATER_US).is_none());
+            assert_eq!(requests.next_us(), None);
+
+            if is_canceled {
+                requests.remove(CALL, LATER_US);
+            }
+            results.finish_proposal(Vec::new(), LATER_US);
+            requests.requeue_held_calls(LATER_US);
+            assert_eq!(requests.next_request(&mut results, LATER_US).is_none(), is_canceled);
+        }
+    }
 }

@@ -59,6 +59,9 @@ pub(super) struct ResultQueue {
     bytes: usize,
     /// The size of the entries that are being proposed, if there are any.
     proposed_bytes: Option<usize>,
+    /// Number of entries that are being proposed, and of all that have been applied.
+    proposed_entries: usize,
+    applied_entries: u64,
     not_before_us: u64,
 }
 
@@ -84,6 +87,16 @@ impl ResultQueue {
             self.entries.push_back(EndCalls { calls: vec![ended] });
             self.open_bytes = (!has_handler).then_some(bytes);
         }
+    }
+
+    /// The number of the newest entry. Entries count from 1, and are applied in that order.
+    pub fn newest_entry(&self) -> u64 {
+        self.applied_entries + (self.proposed_entries + self.entries.len()) as u64
+    }
+
+    /// Whether the entry with this number is known to be applied.
+    pub fn is_applied(&self, entry: u64) -> bool {
+        entry <= self.applied_entries
     }
 
     /// Whether so many results wait that no more calls should be sent.
@@ -123,6 +136,7 @@ impl ResultQueue {
             self.open_bytes = None;
         }
         self.proposed_bytes = Some(bytes);
+        self.proposed_entries = round.len();
         Some(round)
     }
 
@@ -135,6 +149,7 @@ impl ResultQueue {
     /// pause.
     pub fn finish_proposal(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
         self.proposed_bytes = None;
+        self.applied_entries += std::mem::take(&mut self.proposed_entries).saturating_sub(unapplied.len()) as u64;
         self.not_before_us = if unapplied.is_empty() { 0 } else { now_us.saturating_add(PAUSE_US) };
         for entry in unapplied.into_iter().rev() {
             self.bytes += entry_bytes(&entry);

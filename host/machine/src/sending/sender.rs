@@ -206,9 +206,11 @@ impl Sender {
         self.lanes.finish_shipment(shipment, shipped, &mut self.results, now_us);
     }
 
-    /// Reports the end of a [`Task::Propose`]. `unapplied` has the entries that are not known to be applied.
+    /// Reports the end of a [`Task::Propose`], after the changes that the machine has told so far. `unapplied` has the
+    /// entries that are not known to be applied.
     pub fn finish_proposal(&mut self, unapplied: Vec<EndCalls>, now_us: u64) {
         self.results.finish_proposal(unapplied, now_us);
+        self.requests.requeue_held_calls(now_us);
     }
 
     /// The size of a pending request's body, in bytes.

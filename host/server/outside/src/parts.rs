@@ -124,6 +124,8 @@ impl PartBuffer {
 
 /// Gives the body to `sink` in parts. Returns the response with the rest of the body, which still has its secrets.
 /// Awaits `reserve_memory` once if a unit is larger than a part.
+///
+/// If the response breaks off, the sink still gets the whole units that have arrived. They may complete the answer.
 pub(crate) async fn read<F: Future<Output = ()>>(
     mut response: ArrivingResponse,
     redaction: &Redaction,
@@ -133,8 +135,12 @@ pub(crate) async fn read<F: Future<Output = ()>>(
     let mut buffer = PartBuffer::new(Unit::of_response(&response.head));
     let mut passed_bytes = 0;
     let mut has_reserved = false;
+    let mut read_failure: Option<Failure> = None;
     loop {
         while !buffer.may_have_part {
+            if let Some(failure) = read_failure {
+                return Err(failure);
+            }
             if buffer.bytes.len() > BODY_BYTES_MAX {
                 return Err(Failure::TooLarge(Some(response.head.status)));
             }
@@ -151,17 +157,20 @@ pub(crate) async fn read<F: Future<Output = ()>>(
         let mut ready = sink.ready();
         loop {
             // Without reading, TCP slows the server down.
-            if buffer.bytes.len() >= PART_BYTES_MAX {
+            if buffer.bytes.len() >= PART_BYTES_MAX || read_failure.is_some() {
                 response.wait_for_host(ready).await;
                 break;
             }
             let chunk = tokio::select! {
                 biased;
                 () = &mut ready => break,
-                chunk = response.next_chunk() => chunk?,
+                chunk = response.next_chunk() => chunk,
             };
-            let Some(chunk) = chunk else { return Ok(Response { body: buffer.bytes.into(), ..response.head }) };
-            buffer.push(&chunk);
+            match chunk {
+                Ok(Some(chunk)) => buffer.push(&chunk),
+                Ok(None) => return Ok(Response { body: buffer.bytes.into(), ..response.head }),
+                Err(failure) => read_failure = Some(failure),
+            }
         }
 
         let part;
