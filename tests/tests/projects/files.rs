@@ -79,10 +79,14 @@ impl Papers {
 
     /// `tables` has further settings of the hosts.
     async fn start_with(hosts: u64, tables: &str) -> Result<Self> {
+        Self::start_project(hosts, tables, PROJECT).await
+    }
+
+    async fn start_project(hosts: u64, tables: &str, project: &str) -> Result<Self> {
         let server = Server::start("files", SECRET).await?;
         let backups = tempfile::tempdir()?;
         let url = format!("http://{}", server.address());
-        let project = PROJECT.replace("SERVER", &url);
+        let project = project.replace("SERVER", &url);
         let key = "ab".repeat(32);
         let secret = format!("telegraft:{SECRET}");
         let settings = format!(
@@ -468,5 +472,39 @@ async fn the_bytes_of_deleted_files_have_a_budget() -> Result<()> {
         expect(papers.offer(1, "name=a", "1").await?, 200, "sha256")
     })
     .await?;
+    papers.hosts.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_that_have_stored_nothing_take_nothing_of_the_budget() -> Result<()> {
+    let (before_storage, _) = PROJECT.split_once("bucket = \"s3://files\"").context("no bucket")?;
+    let project = format!("{before_storage}folder = \"uploads\"\nquota = 4\n");
+    let papers = Papers::start_project(1, "[overload]\ntransfer_time = \"4s\"", &project).await?;
+    let first = papers.attach(1, "1234").await?;
+    expect(papers.call("docs", "Delete", &first).await?, 200, "{}")?;
+
+    // A file takes the place of the machine's folder.
+    let objects = files_below(papers.hosts.cluster.host(1)?.data_dir().join("files"));
+    let object = objects.iter().find(|path| path.ends_with(text(&first, "id"))).context("no object")?;
+    let folder = object.parent().context("no folder")?;
+    let away = folder.with_file_name("away");
+    fs::rename(folder, &away)?;
+    fs::write(folder, "")?;
+    for _ in 0..4 {
+        expect(papers.offer(1, "name=a", "1234").await?, 503, "bucket or folder has failed")?;
+    }
+    fs::remove_file(folder)?;
+    fs::rename(&away, folder)?;
+
+    let mut stalled = begin_upload(&papers, 4).await?;
+    stalled.write_all(b"x").await?;
+    let answer = answer_of(stalled).await?;
+    ensure!(answer.contains("has taken too long"), "{answer}");
+
+    for _ in 0..3 {
+        let file = papers.attach(1, "1234").await?;
+        expect(papers.call("docs", "Delete", &file).await?, 200, "{}")?;
+    }
+    expect(papers.offer(1, "name=a", "1").await?, 429, "deleted files still take 16 bytes")?;
     papers.hosts.cluster.passed()
 }

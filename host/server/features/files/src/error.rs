@@ -54,8 +54,9 @@ pub enum QuotaExcess {
     },
     /// The deleted files, which wait for their removal, have used up their budget.
     #[error(
-        "deleted files still take {deleted_bytes} bytes, and so have used up their budget of {}: try again when their bytes \
-         have been removed. `telegraft status` says what keeps them, and a larger `quota` raises the budget",
+        "deleted files still take {deleted_bytes} bytes, and so have used up their budget of {}: try again when \
+         their bytes have been removed. A larger `quota` in [files] raises the budget at once, and a shorter \
+         `keep_deleted` removes them sooner (docs/modules/files.md#removal)",
         format_size(*.budget)
     )]
     DeletedFiles {

@@ -98,6 +98,26 @@ impl UploadBody {
     }
 }
 
+/// What an upload may have left in the storage.
+#[derive(Clone, Copy, Debug, Default)]
+struct WriteProgress {
+    /// The bytes that were passed to the storage. All others are certainly not stored.
+    passed_bytes: u64,
+    /// Whether a write has begun, and has not succeeded. It may still arrive, even after a removal.
+    has_open_write: bool,
+}
+
+impl WriteProgress {
+    fn begin_write(&mut self, bytes: u64) {
+        self.passed_bytes += bytes;
+        self.has_open_write = true;
+    }
+
+    fn end_write(&mut self) {
+        self.has_open_write = false;
+    }
+}
+
 /// An upload that may begin.
 pub struct Upload {
     /// The feature.
@@ -170,12 +190,14 @@ impl Upload {
             lasts_us: micros(time),
         };
         self.check_outcome(self.change_within_budget(Change::Reserve(reserve)).await?)?;
-        let sent = timeout(time, self.write_object(&place, &id, body)).await.unwrap_or(Err(TransferError::TooSlow));
-        let file = match sent {
+        let mut progress = WriteProgress::default();
+        let sent = timeout(time, self.write_object(&place, &id, body, &mut progress)).await;
+        let file = match sent.unwrap_or(Err(TransferError::TooSlow)) {
             Ok(file) => file,
             Err(failed) => {
-                let _ = self.change(Change::Abandon(id.clone())).await;
-                self.remove_abandoned(place, id, &failed);
+                // If this fails, the reservation expires.
+                let _ = self.abandon(&id, progress.passed_bytes).await;
+                self.remove_abandoned(place, id, progress.has_open_write);
                 return Err(failed);
             }
         };
@@ -186,16 +208,25 @@ impl Upload {
         Ok(file)
     }
 
-    /// Removes in the background what a failed upload has written.
-    ///
-    /// If the client has broken off, the row goes too, because its announced size would count as deleted bytes. After
-    /// other failures a write to the storage may still arrive, so the row stays for the rounds of removal.
-    fn remove_abandoned(&self, place: Location, id: String, failure: &TransferError) {
-        let has_broken_off = matches!(failure, TransferError::BrokeOff);
+    /// Frees the quota of a failed upload. Its row then counts as a deleted file of only `passed_bytes`.
+    async fn abandon(&self, id: &str, passed_bytes: u64) -> Result<(), TransferError> {
+        if passed_bytes == self.offer.size {
+            return self.change(Change::Abandon(id.to_owned())).await;
+        }
+        // Only a commit lowers the size of a row. This one expires at once, so no write can attach the file. Without a
+        // digest, the rounds of removal do not wait for it.
+        let shrunk = CommitFile { id: id.to_owned(), size: passed_bytes, lasts_us: 0, ..CommitFile::default() };
+        let committed = self.change(Change::Commit(shrunk)).await;
+        self.change(Change::Expire(ExpireFiles {})).await.and(committed)
+    }
+
+    /// Removes in the background what a failed upload has written, and then its row. If a write to the storage may
+    /// still arrive, the row stays for the rounds of removal.
+    fn remove_abandoned(&self, place: Location, id: String, has_open_write: bool) {
         let tasks = TaskRunner::new(&self.machines);
         let record = self.record.clone();
         spawn_request_task(async move {
-            if storage::remove(&place, &id).await.is_ok() && has_broken_off {
+            if storage::remove(&place, &id).await.is_ok() && !has_open_write {
                 // If this fails, a round removes the row.
                 let _ = tasks.change(&record, Change::Forget(ForgetFiles { ids: vec![id] })).await;
             }
@@ -215,11 +246,14 @@ impl Upload {
         place: &Location,
         id: &str,
         body: &mut UploadBody,
+        progress: &mut WriteProgress,
     ) -> Result<CommitFile, TransferError> {
         let size = self.offer.size;
         let failed = |error: anyhow::Error| self.record_failure(&error);
+        progress.begin_write(0);
         let mut writer =
             with_step_timeout(Writer::begin(place, id, &format!("{id}{DRAFT_SUFFIX}"))).await.map_err(failed)?;
+        progress.end_write();
         let silence_max = self.machines.host.ports.bounds.transfer_time(0);
         let mut remaining_bytes = size;
         let mut hash = Context::new(&SHA256);
@@ -237,10 +271,12 @@ impl Upload {
             });
             (hash, part) = hashed.await.map_err(|error| Refusal::panicked("a file's digest", error))?;
             remaining_bytes -= bytes;
+            progress.begin_write(bytes);
             if remaining_bytes == 0 {
                 break part;
             }
             with_step_timeout(writer.add(part)).await.map_err(failed)?;
+            progress.end_write();
         };
         let time = if size > PART_BYTES { COMPLETION_TIMEOUT } else { STEP_TIMEOUT };
         let completion = timeout(time, writer.finish(last)).await;
