@@ -387,8 +387,18 @@ impl Core {
         session: Option<&SessionRequest<'_>>,
     ) -> Result<Option<Cause>, MachineFault> {
         let session_entries = self.options().session_entries;
-        let admission = if command.first_attempt_ms != 0 {
-            first_attempts::admit(self.conn()?, batch.entry(), session_entries, command.first_attempt_ms)?
+        let first_attempt_ms = command.first_attempt_ms;
+        let admission = if first_attempt_ms != 0 {
+            let conn = self.conn()?;
+            let entry = batch.entry();
+            // An earlier attempt may have come without that time, and was then tracked.
+            if let Some(request) = session
+                && let Some(cause) =
+                    clients::forgotten_request(conn, entry, session_entries, request, first_attempt_ms)?
+            {
+                return Ok(Some(cause));
+            }
+            first_attempts::admit(conn, entry, session_entries, first_attempt_ms)?
         } else if command.tracks_client
             && let Some(request) = session
         {

@@ -25,7 +25,7 @@ use telegraft_raft::Index;
 
 use super::{
     files::EntryStamp,
-    first_attempts::{Admission, block_entries},
+    first_attempts::{AHEAD_MS_MAX, Admission, block_entries},
     schema::{CLIENT_TABLES, host_sql},
     sessions::SessionRequest,
 };
@@ -96,6 +96,12 @@ impl RequestIds {
         }
     }
 
+    /// The refusal of a request that may be forgotten.
+    fn refusal_of(&self, request: u64) -> Option<Cause> {
+        let highest = self.highest_forgotten;
+        (request <= highest).then_some(Cause::RequestForgotten { request, highest })
+    }
+
     fn add(&mut self, index: Index, request: u64, block_entries: u64) {
         match self.blocks.last_mut() {
             Some(newest) if index.saturating_sub(newest.start) < block_entries => {
@@ -114,17 +120,45 @@ pub(crate) fn admit(
     request: &SessionRequest<'_>,
 ) -> Result<Admission, MachineFault> {
     host_sql("the tracked clients", || {
-        let is_first = !conn.table_exists(Some(c"main"), c"_telegraft_clients")?;
+        let is_first = !has_tables(conn)?;
         if is_first {
             conn.execute_batch(CLIENT_TABLES)?;
         }
         let session = key_of(request.session());
-        let refusal = match read_request_ids(conn, &session, entry.time_us)? {
+        let refusal = match read_request_ids(conn, &session, oldest_tracked_us(entry.time_us))? {
             Some(ids) => record_write(conn, entry, limits, request, &session, ids)?,
             None => add_client(conn, entry, limits, request, &session)?,
         };
         Ok(refusal.map_or(Admission::Admitted { is_first }, Admission::Refused))
     })
+}
+
+/// Why a write that is not recorded here may be a late retry of one that was. Only reads. `first_attempt_ms` is the
+/// time of the write's first attempt, or 0.
+///
+/// A write that was first attempted after the client's last tracked write is no retry of one, so it may have any id.
+pub(crate) fn forgotten_request(
+    conn: &Connection,
+    entry: EntryStamp,
+    session_entries: u64,
+    request: &SessionRequest<'_>,
+    first_attempt_ms: u64,
+) -> Result<Option<Cause>, MachineFault> {
+    host_sql("the tracked clients", || {
+        if !has_tables(conn)? {
+            return Ok(None);
+        }
+        let earliest_attempt_us = time_column(first_attempt_ms.saturating_sub(AHEAD_MS_MAX).saturating_mul(1_000));
+        let since_us = oldest_tracked_us(entry.time_us).max(earliest_attempt_us);
+        let mut ids = read_request_ids(conn, &key_of(request.session()), since_us)?.unwrap_or_default();
+        ids.forget_before(entry.index.saturating_sub(session_entries));
+        Ok(ids.refusal_of(request.number()))
+    })
+}
+
+/// Looks only at the schema in memory, so it is cheap enough for each write.
+fn has_tables(conn: &Connection) -> rusqlite::Result<bool> {
+    conn.table_exists(Some(c"main"), c"_telegraft_clients")
 }
 
 fn key_of(name: &str) -> Key {
@@ -133,15 +167,11 @@ fn key_of(name: &str) -> Key {
     key
 }
 
-/// The request ids of a client; `None` if it has no row. An expired row that is not removed yet has no ids.
-fn read_request_ids(conn: &Connection, session: &Key, now_us: u64) -> rusqlite::Result<Option<RequestIds>> {
+/// The request ids of a client; `None` if it has no row. A row whose last write is before `since_us` has no ids.
+fn read_request_ids(conn: &Connection, session: &Key, since_us: i64) -> rusqlite::Result<Option<RequestIds>> {
     let mut select = conn.prepare_cached("SELECT time_us, requests FROM _telegraft_clients WHERE session = ?1")?;
     let row = select.query_row([session], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, Vec<u8>>(1)?))).optional()?;
-    Ok(row.map(
-        |(time_us, requests)| {
-            if time_us < oldest_tracked_us(now_us) { RequestIds::default() } else { RequestIds::decode(&requests) }
-        },
-    ))
+    Ok(row.map(|(time_us, ids)| if time_us < since_us { RequestIds::default() } else { RequestIds::decode(&ids) }))
 }
 
 /// The earliest time of a last write with which a client is still tracked.
@@ -163,8 +193,8 @@ fn record_write(
     mut ids: RequestIds,
 ) -> rusqlite::Result<Option<Cause>> {
     ids.forget_before(entry.index.saturating_sub(limits.session_entries));
-    if request.number() <= ids.highest_forgotten {
-        return Ok(Some(Cause::RequestForgotten { request: request.number(), highest: ids.highest_forgotten }));
+    if let Some(cause) = ids.refusal_of(request.number()) {
+        return Ok(Some(cause));
     }
     ids.add(entry.index, request.number(), block_entries(limits.session_entries));
     conn.prepare_cached("UPDATE _telegraft_clients SET time_us = ?2, requests = ?3 WHERE session = ?1")?

@@ -17,7 +17,7 @@ use super::{
 
 /// How far a first attempt may be ahead of the machine's time, in milliseconds. Without a limit, one client with a
 /// wrong clock would have all later writes refused.
-const AHEAD_MS_MAX: u64 = 2_000;
+pub(super) const AHEAD_MS_MAX: u64 = 2_000;
 
 /// Number of blocks in the entries that a session lasts. A block counts as forgotten when its first entry is.
 const BLOCKS: u64 = 16;

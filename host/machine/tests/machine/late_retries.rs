@@ -106,6 +106,26 @@ fn a_forgotten_request_of_a_tracked_client_is_refused_also_after_a_restart_and_f
 }
 
 #[test]
+fn the_time_of_a_first_attempt_lets_no_tracked_write_through_again_and_refuses_no_later_write() {
+    let mut rig = Rig::probe();
+    rig.command(Command { time_us: START_MS * 1_000, ..tracked_write(rig.next(), "app", 5) }).unwrap();
+    apply_empty_entries(&mut rig, SESSION_ENTRIES);
+
+    let now_ms = START_MS + MINUTE_MS;
+    let mut apply_timed = |request: u64, first_attempt_ms: u64| {
+        let write = tracked_write(rig.next(), "app", request);
+        rig.command(Command { tracks_client: false, first_attempt_ms, time_us: now_ms * 1_000, ..write })
+    };
+    // The client's clock may be behind, or a little ahead.
+    for first_attempt_ms in [START_MS - MINUTE_MS, START_MS, START_MS + 1_900] {
+        assert_eq!(apply_timed(5, first_attempt_ms), Err(Cause::RequestForgotten { request: 5, highest: 5 }.into()));
+    }
+    apply_timed(6, START_MS).expect("an id that is not forgotten");
+    apply_timed(2, now_ms).expect("a new write with a lower id");
+    assert_eq!(rig.number(COUNT), 3);
+}
+
+#[test]
 fn entries_from_before_the_tracking_of_clients_are_applied_as_they_were() {
     let mut rig = Rig::probe();
     for _ in 0..2 {
