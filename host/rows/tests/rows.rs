@@ -99,8 +99,7 @@ fn what_spreadsheets_save_gives_the_rows_of_a_clean_file() {
         CLEAN.to_owned(),
         CLEAN.trim_end().to_owned(),
         format!("\u{feff}{CLEAN}\u{1a}"),
-        CLEAN.replace('\n', "\r\n"),
-        CLEAN.replace('\n', "\r"),
+        CLEAN.replace('\n', "\r").replace("\rM", "\nM"),
         CLEAN.replace('\n', "\r\n").replace("\r\nM", "\nM"),
         CLEAN.replace(',', "\t"),
         CLEAN.replace(',', "|"),
@@ -110,7 +109,7 @@ fn what_spreadsheets_save_gives_the_rows_of_a_clean_file() {
         semicolons.replace('.', ",").replace("1234", "1\u{202f}234"),
         format!("sep=;\r\n{semicolons}"),
         format!("sep=:\n{}", CLEAN.replace(',', ":")),
-        format!("Guests, by id;;;\n\"Printed\nin May\";;;\nzip;;;\n;;;\n{semicolons};;;\n\n"),
+        format!("Guests, by id;;;\n\"Printed\nin May\";;;\n;;;\n{semicolons};;;\n\n"),
         CLEAN.replace("\n2", "\n\n,,,\n \n2"),
         CLEAN.replace("id,full_name,zip", " ID,Full Name ,ZIP"),
         CLEAN.replace("paid", "paid,,").replace("5\n", "5,,\n"),
@@ -489,6 +488,109 @@ fn the_empty_text_of_a_database_that_quotes_its_numbers_needs_a_decision() {
     check(Format::Csv, "n INTEGER, t TEXT!", &Options::default(), &[(file, "1 <>")]);
 }
 
+#[test]
+fn no_row_is_left_out_as_a_title() {
+    const REFUSED: &str = "line 1: this may be a header or a row…--no-header";
+    let cases = [
+        ("id,name\n1,ada\n2,bob\nid,name,email\n3,cy,c@x\n", "line 1: …line 4 fits best as the header"),
+        ("id;name\n1;ada\nid,name,email\n3,cy,c@x\n", REFUSED),
+        ("id,nmae\n1,ada\nid,name\n3,cy\n", REFUSED),
+        ("1,ada\nid,name\n3,cy\n", REFUSED),
+        ("ada\nname\ncy\n", REFUSED),
+        ("ada\nbob\n\nname\ncy\n", REFUSED),
+        ("Oslo report,\n,\nid,name\n3,cy\n", "3 <cy>"),
+        ("Oslo report\n\nname\ncy\n", "<cy>"),
+        ("# Exported: May 1, 2024\n# Source: Oslo\nid,name\n3,cy\n", "3 <cy>"),
+        ("# Exported: 2024-05-01\n# Source: Oslo\nname\ncy\n", "<cy>"),
+    ];
+    check(Format::Csv, "id INTEGER, name TEXT, email TEXT", &Options::default(), &cases);
+}
+
+#[test]
+fn a_renamed_name_must_be_in_the_file() {
+    let without = |name: &str| Options { renames: vec![(name.to_owned(), String::new())], ..Options::default() };
+    let (right, wrong) = (without("U"), without("uu"));
+    let csv = "id,u\n1,stale\n";
+    check(Format::Csv, "id INTEGER, u TEXT", &right, &[(csv, "1")]);
+    check(Format::Csv, "id INTEGER, u TEXT", &wrong, &[(csv, "line 1: --column names \"uu\"…not in the header")]);
+    let sparse = format!("{}bad\n{{\"u\":1}}\n", "{\"id\":1}\n".repeat(5_000));
+    assert_eq!(right.absent_key(sparse.as_bytes()).unwrap(), None);
+    assert_eq!(wrong.absent_key(sparse.as_bytes()).unwrap(), Some("uu"));
+    assert_eq!(wrong.absent_key(io::empty()).unwrap(), None);
+}
+
+#[test]
+fn a_quoted_header_alone_does_not_make_a_file_an_export() {
+    let cases = [
+        ("\"a\",\"b\"\nChris,Null\nAnn,NULL\nBo,x'41'\n", "<Chris> <Null> | <Ann> <NULL> | <Bo> <x'41'>"),
+        ("\"a\",\"b\"\n\"Chris\",null\n", "<Chris> <null>"),
+        ("\"a\",\"b\"\n\"Chris\",\\N\n", "is ambiguous…--null"),
+        ("\"a\",\"b\"\nNULL,\n\"Bo\",x'41'\n", "NULL NULL | <Bo> [65]"),
+    ];
+    check(Format::Csv, "a TEXT, b TEXT", &Options::default(), &cases);
+    let late = format!("\"a\"\n{}Null\n", "\"x\"\n".repeat(1_000));
+    check(Format::Csv, "a TEXT", &Options::default(), &[(&late, "<x> | <Null>…")]);
+}
+
+#[test]
+fn a_text_keeps_its_line_ends() {
+    let cases = [
+        ("v,w\r\n\"a\r\nb\",\"a\nb\rc\"\r\n", "<a\r\nb> <a\nb\rc>"),
+        ("v\tw\r\"a\rb\"\tc\r", "<a\rb> <c>"),
+    ];
+    check(Format::Csv, "v TEXT, w TEXT", &Options::default(), &cases);
+}
+
+#[test]
+fn whitespace_in_a_column_of_texts_is_a_row() {
+    let cases = [
+        ("v\r\na\r\n \r\n\r\n\t\r\n\u{1a}", "<a> | < > | <\t>"),
+        ("v,w\n ,\u{a0}\n \n,\n", "< > <\u{a0}>"),
+        ("\"n\",\"v\"\n\"1\",\"a\"\n\"\",\" \"\n", "1 <a> | NULL < >"),
+        ("n\n1\n \n2\n", "1 | 2"),
+    ];
+    check(Format::Csv, "n INTEGER, v TEXT, w TEXT", &Options::default(), &cases);
+}
+
+#[test]
+fn a_byte_order_mark_in_a_row_is_a_character_unless_a_header_follows() {
+    const REPEATED: &str = "line 3: the row has the names of the columns…";
+    let cases = [
+        ("\u{feff}v,w\n\u{feff}x,y\n", "<\u{feff}x> <y>"),
+        ("\u{feff}v,w\na,b\n\u{feff}v,w\n", REPEATED),
+        ("\u{feff}\"v\",\"w\"\n\"a\",\"b\"\n\u{feff}\"v\",\"w\"\n", REPEATED),
+        ("\u{feff}v\na\n\u{feff}v\n", REPEATED),
+    ];
+    check(Format::Csv, "v TEXT, w TEXT", &Options::default(), &cases);
+}
+
+#[test]
+fn a_text_loses_only_the_padding_of_its_header() {
+    let cases = [
+        ("u, v\n a,   indented\nb,c\n", "< a> <  indented> | <b> <c>"),
+        ("u,   v, w\na,   b,  c\n", "<a> <b> < c>"),
+        ("\"u\", \"v\"\n\"a\",   \" b\"\n\"c\",  d\n", "<a> < b> | <c> < d>"),
+    ];
+    check(Format::Csv, "u TEXT, v TEXT, w TEXT", &Options::default(), &cases);
+}
+
+#[test]
+fn an_integer_is_rounded_to_a_real_only_if_an_option_allows_it() {
+    const REFUSED: &str = "would be rounded…--allow-rounded";
+    let plain = Options::default();
+    let exact = Options { is_exact: true, ..Options::default() };
+    let rounding = Options { allows_rounded: true, ..Options::default() };
+    for long in ["9007199254740993", "-1234567890123456789", "9223372036854775807", "9007199254740993.0"] {
+        for options in [&plain, &exact] {
+            check_values("REAL", options, &[(long, REFUSED)]);
+            check(Format::JsonLines, "v REAL", options, &[(&format!("{{\"v\":{long}}}"), REFUSED)]);
+        }
+        assert!(notes(&format!("v\n{long}\n"), "v REAL", &rounding).contains("has other digits"));
+    }
+    check_values("REAL", &plain, &[("9007199254740992|1152921504606846976", "9007199254740992 | 1152921504606846976")]);
+    check_values("NUMERIC", &plain, &[("9007199254740993", "9007199254740993")]);
+}
+
 fn written(columns: &[Column], rows: &[Vec<Value>], style: Style) -> Vec<u8> {
     let columns: Vec<_> = columns.iter().map(|column| (column.name.clone(), column.kind)).collect();
     let mut writer = Writer::new(Vec::new(), style, &columns).unwrap();
@@ -589,7 +691,10 @@ impl SeededRandom {
         match self.next() % 8 {
             0 => Value::Null,
             1 => Value::Blob(bits.to_le_bytes()[..(bits % 4) as usize].to_vec()),
-            2 if kind != Kind::Text => Value::Integer(self.pick(&[0, -1, i64::MIN, i64::MAX, bits.cast_signed()])),
+            2 if kind != Kind::Text => {
+                let integer = self.pick(&[0, -1, i64::MIN, i64::MAX, bits.cast_signed()]);
+                if kind == Kind::Real { Value::Real(integer as f64) } else { Value::Integer(integer) }
+            }
             3 if kind != Kind::Text && !f64::from_bits(bits).is_nan() => {
                 let reals =
                     [-0.0, 1.0, 1.234, 1.23e15, 1e16, 5e-324, f64::INFINITY, f64::NEG_INFINITY, f64::from_bits(bits)];

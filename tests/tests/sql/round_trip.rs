@@ -1,8 +1,14 @@
-//! Random schemas and rows are equal after an export and an import, in each format.
+//! Random schemas and rows are equal after an export and an import, in each format. An import that would leave
+//! other rows than its file has fails.
+
+use std::fs;
 
 use anyhow::{Result, ensure};
 use fastrand::Rng;
-use telegraft_tests::cluster::{Cluster, Plan};
+use telegraft_tests::{
+    cluster::{Cluster, Plan},
+    command::shell,
+};
 
 use super::files::{Desk, VALUES};
 
@@ -97,5 +103,37 @@ async fn random_tables_are_equal_after_an_export_and_an_import() -> Result<()> {
         rows += found.len();
     }
     ensure!(rows > 500, "only {rows} rows were compared");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_import_fails_if_its_table_was_emptied() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let desk = Desk::with(&mut cluster, &["CREATE TABLE notes (id INTEGER PRIMARY KEY, body TEXT)"]).await?;
+    fs::write(desk.folder.join("notes.csv"), "id,body\n1,a\n2,b\n")?;
+    desk.expect("import notes.csv", 0, &["imported 2 rows"]).await?;
+    desk.expect("import notes.csv", 0, &["imported 0 rows"]).await?;
+    desk.expect("sql --write 'DELETE FROM notes'", 0, &[]).await?;
+    for line in ["import notes.csv", "import notes.csv --dry-run"] {
+        desk.expect(line, 1, &["notes is empty", "--id"]).await?;
+    }
+    desk.expect("import notes.csv --id again", 0, &["imported 2 rows"]).await?;
+    ensure!(desk.rows("SELECT count(*) FROM notes").await? == "2");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_misspelled_key_to_leave_out_overwrites_nothing() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let statements =
+        ["CREATE TABLE notes (id INTEGER PRIMARY KEY, n INTEGER, u INTEGER)", "INSERT INTO notes VALUES (1, 1, 1)"];
+    let desk = Desk::with(&mut cluster, &statements).await?;
+    fs::write(desk.folder.join("notes.jsonl"), "{\"id\":1,\"n\":2,\"u\":2}\n")?;
+    desk.expect("import notes.jsonl --on-conflict update --column uu=", 2, &["--column names \"uu\""]).await?;
+    for (name, code, expected) in [("uu", 2, "1,1"), ("u", 0, "2,1")] {
+        let line = format!("telegraft import - --table notes --on-conflict update --column {name}= < notes.jsonl");
+        let ran = shell(&desk.host, &desk.folder, &line).await?;
+        ensure!(ran.code == code && desk.rows("SELECT n, u FROM notes").await? == expected, "{ran:?}");
+    }
     cluster.passed()
 }

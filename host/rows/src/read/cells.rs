@@ -18,6 +18,9 @@ use crate::{
     value::{Column, Kind, Value},
 };
 
+/// 2^53. From here on, not every whole number is a real.
+const WHOLE_REALS_END: f64 = 9_007_199_254_740_992.0;
+
 /// A value in a file.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cell<'a> {
@@ -128,9 +131,9 @@ impl ColumnReader {
         }
     }
 
-    /// The value of a cell; `None` for the column's default. Refuses a real that loses digits. Also refuses a text that
-    /// SQLite would store as a different number, such as `007` in a column of the type `UUID`, unless the import is
-    /// exact.
+    /// The value of a cell; `None` for the column's default. Refuses a number that loses digits. Also refuses a text
+    /// that SQLite would store as a different number, such as `007` in a column of the type `UUID`, unless the
+    /// import is exact.
     pub(super) fn read(&mut self, cell: Cell<'_>) -> InputResult<Option<Value>> {
         let value = self.convert(cell)?;
         if let Some(Value::Real(real)) = value {
@@ -150,7 +153,9 @@ impl ColumnReader {
             if is_respelled && self.keeps_digits(real, cell.text) {
                 self.notes.add(Note::Rounded, cell.text);
             }
-            self.check_digits(real, cell.text)?;
+        }
+        if let Some(value) = &value {
+            self.check_digits(value, cell.text)?;
         }
         if let Some(Value::Text(text)) = &value
             && self.column.converts_texts()
@@ -172,12 +177,19 @@ impl ColumnReader {
 
     /// Whether a real has the digits of its `text`, or is infinity as an export writes it.
     fn keeps_digits(&self, real: f64, text: &str) -> bool {
-        let is_approximate = !matches!(self.column.kind, Kind::Integer | Kind::Numeric);
+        // Programs write a real of this size with an exponent, so without one it is an integer, whose digits all count.
+        let is_long_integer = real.abs() >= WHOLE_REALS_END && !text.contains(['e', 'E']);
+        let is_approximate = !is_long_integer && !matches!(self.column.kind, Kind::Integer | Kind::Numeric);
         numbers::keeps_digits(real, text, is_approximate) || text.trim_start_matches('-') == "9e999"
     }
 
-    /// Refuses a real that has other digits than its `text`, unless the user allows it.
-    pub(super) fn check_digits(&mut self, real: f64, text: &str) -> InputResult<()> {
+    /// Refuses a value that is stored as a real with other digits than its `text`, unless the user allows it.
+    pub(super) fn check_digits(&mut self, value: &Value, text: &str) -> InputResult<()> {
+        let real = match value {
+            Value::Real(real) => *real,
+            Value::Integer(integer) if self.column.kind == Kind::Real => *integer as f64,
+            _ => return Ok(()),
+        };
         if self.keeps_digits(real, text) {
             return Ok(());
         }
@@ -556,6 +568,15 @@ fn number_literal(text: &str) -> Option<Value> {
     }
     let is_real = text.ends_with("inf") || text.contains(['.', 'e', 'E']);
     if is_real { text.parse().ok().map(Value::Real) } else { None }
+}
+
+/// Whether an export may write this without quotes: NULL, a blob or a number, each in the export's own spelling.
+pub(super) fn is_export_literal(text: &str) -> bool {
+    if let Some(hex) = text.strip_prefix("x'").and_then(|rest| rest.strip_suffix('\'')) {
+        return hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+    }
+    let is_code = matches!(text.as_bytes(), [b'+', ..] | [b'0', b'0'..=b'9', ..]);
+    matches!(text, "" | "NULL") || (!is_code && number_literal(text).is_some())
 }
 
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {

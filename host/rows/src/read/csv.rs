@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::{
-    cells::{Cell, ColumnReader},
+    cells::{Cell, ColumnReader, is_export_literal},
     errors::{BadInput, InputResult, ReadError, excerpt},
     header::{self, Header},
     lines::{Line, Lines},
@@ -28,6 +28,17 @@ const PREVIEW_RECORDS_MAX: usize = 1_000;
 /// Maximum number of bytes that are read ahead, for the header and for the preview each.
 const AHEAD_BYTES_MAX: usize = 4 << 20;
 
+/// Which fields a file has in quotes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QuotedFields {
+    /// Those that need them, and maybe others.
+    Needed,
+    /// The header and all texts, as in an export. So a value without quotes is no text.
+    Texts,
+    /// Its numbers too, so that quotes do not mark texts.
+    All,
+}
+
 pub(super) struct CsvReader<R> {
     lines: Lines<R>,
     /// What was read ahead. The records come before the lines.
@@ -36,8 +47,7 @@ pub(super) struct CsvReader<R> {
     header: Header,
     /// The readers of the filled columns, each with the index of its field.
     column_readers: Vec<(usize, ColumnReader)>,
-    /// Whether the file has numbers in quotes too, so that quotes do not mark texts.
-    quotes_all: bool,
+    quoted: QuotedFields,
     options: Options,
     /// Whether one of the first values is `\N`, as in a file with escapes.
     has_null_mark: bool,
@@ -77,7 +87,7 @@ impl<R: Read> CsvReader<R> {
             records_ahead,
             header,
             column_readers: cells,
-            quotes_all: false,
+            quoted: QuotedFields::Needed,
             options,
             has_null_mark: false,
             empty_rows: 0,
@@ -104,14 +114,21 @@ impl<R: Read> CsvReader<R> {
             of_numbers.filter_map(|(index, _)| record.field(*index)).any(|field| is_number(field.text))
         };
         let is_quoted = |record: &Record| record.is_blank() || record.fields().all(|field| field.is_quoted);
-        self.quotes_all = !self.options.is_exact
+        let quotes_all = !self.options.is_exact
             && !self.header.dialect.quoting.has_escapes
             && records.iter().all(is_quoted)
             && records.iter().any(has_number);
+        self.quoted = if quotes_all {
+            QuotedFields::All
+        } else if self.header.is_quoted && !records.iter().any(|record| self.has_unquoted_text(record)) {
+            QuotedFields::Texts
+        } else {
+            QuotedFields::Needed
+        };
         for record in records.iter().filter(|record| record.error.is_none()) {
             for (index, cells) in &mut self.column_readers {
                 if let Some(field) = record.field(*index) {
-                    cells.preview(to_cell(record, *index, field, &self.header, self.quotes_all));
+                    cells.preview(to_cell(record, *index, field, &self.header, self.quoted));
                     self.has_null_mark |= field.text == "\\N" && !field.is_quoted;
                 }
             }
@@ -121,16 +138,32 @@ impl<R: Read> CsvReader<R> {
         Ok(())
     }
 
+    /// The fields of a record whose columns take texts, each with its index.
+    fn text_fields<'a>(&'a self, record: &'a Record) -> impl Iterator<Item = (usize, Field<'a>)> {
+        let of_texts = self.column_readers.iter().filter(|(_, cells)| cells.column.kind.takes_texts());
+        of_texts.filter_map(move |(index, _)| Some((*index, record.field(*index)?)))
+    }
+
+    /// Whether a record has a text without quotes. A quoted header alone does not show that a file quotes its texts,
+    /// because its names may need the quotes.
+    fn has_unquoted_text(&self, record: &Record) -> bool {
+        let is_null = |text: &str| self.options.nulls.iter().any(|null| null == text);
+        !record.is_blank()
+            && self.text_fields(record).any(|(index, field)| {
+                !(field.is_quoted || is_export_literal(field.text) || is_null(field.text) || record.is_null(index))
+            })
+    }
+
     fn next_record(&mut self) -> io::Result<Option<Record>> {
         if let Some(record) = self.records_ahead.pop_front() {
             return Ok(Some(record));
         }
         let next = || self.lines_ahead.pop_front().map_or_else(|| self.lines.next(), |line| Ok(Some(line)));
-        Record::read(self.header.dialect, next)
+        Record::read(self.header.dialect, &self.header.paddings, next)
     }
 
-    /// The next row; `None` at the end. Blank records are skipped. Those with all their fields are counted for a note,
-    /// unless they are at the end of the file.
+    /// The next row; `None` at the end. Blank records are skipped, unless their spaces are a text. Those with all
+    /// their fields are counted for a note, unless they are at the end of the file.
     pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
         let mut empty_rows = 0;
         while let Some(mut record) = self.next_record()? {
@@ -138,20 +171,24 @@ impl<R: Read> CsvReader<R> {
                 bad.column = bad.place.and_then(|place| self.name_at(place - 1)).map(str::to_owned);
                 return Err(bad.into());
             }
-            let has_text = || {
-                record
-                    .fields()
-                    .any(|field| field.is_quoted && to_cell(&record, 0, field, &self.header, self.quotes_all).is_text)
-            };
             let has_all_fields = record.fields().len() == self.header.fields.len();
             // A file with escapes comes from a database, which writes no line that is not a row.
-            if !record.is_blank() || has_text() || (has_all_fields && self.header.dialect.quoting.has_escapes) {
+            let is_dumped = has_all_fields && self.header.dialect.quoting.has_escapes;
+            if !record.is_blank() || is_dumped || self.has_blank_text(&record, has_all_fields) {
                 self.empty_rows += empty_rows;
                 return Ok(Some(self.read_row(&record)?));
             }
             empty_rows += u64::from(has_all_fields);
         }
         Ok(None)
+    }
+
+    /// Whether a blank record has a text: one that its quotes mark, or whitespace in a column of texts.
+    fn has_blank_text(&self, record: &Record, has_all_fields: bool) -> bool {
+        record.fields().any(|field| field.is_quoted && to_cell(record, 0, field, &self.header, self.quoted).is_text)
+            || self
+                .text_fields(record)
+                .any(|(_, field)| (has_all_fields || field.is_quoted) && field.text.contains(char::is_whitespace))
     }
 
     fn name_at(&self, index: usize) -> Option<&str> {
@@ -162,13 +199,14 @@ impl<R: Read> CsvReader<R> {
     fn read_row(&mut self, record: &Record) -> InputResult<Row> {
         self.check_quoting(record)?;
         self.check_shape(record)?;
+        let quotes_all = self.quoted == QuotedFields::All;
         let mut values = Vec::with_capacity(self.column_readers.len());
         for (index, cells) in &mut self.column_readers {
             let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.last_line });
-            let value = cells.read(to_cell(record, *index, field, &self.header, self.quotes_all));
+            let value = cells.read(to_cell(record, *index, field, &self.header, self.quoted));
             let locate = |bad: Box<BadInput>| bad.at(field.line, Some(*index + 1), Some(&cells.column.name));
             let value = value.map_err(locate)?;
-            let loses_empty_text = self.quotes_all
+            let loses_empty_text = quotes_all
                 && field.is_quoted
                 && field.text.is_empty()
                 && cells.column.kind.takes_texts()
@@ -182,8 +220,7 @@ impl<R: Read> CsvReader<R> {
                 )));
             }
             values.push(value);
-            if self.quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null
-            {
+            if quotes_all && field.text.is_empty() && cells.column.kind == Kind::Text && !cells.column.refuses_null {
                 cells.notes.add(Note::Null, "");
             }
         }
@@ -228,7 +265,10 @@ impl<R: Read> CsvReader<R> {
                 return Err(bad.at(line, Some(*index + 1), Some(&cells.column.name)));
             } else if has_escape {
                 cells.notes.add(Note::Escape, text);
-            } else if has_tabs && is_quoted && cells.column.kind.takes_texts() && !text.contains(['\t', '\n', '"', ','])
+            } else if has_tabs
+                && is_quoted
+                && cells.column.kind.takes_texts()
+                && !text.contains(['\t', '\n', '\r', '"', ','])
             {
                 // A spreadsheet writes no quotes that a value does not need.
                 let problem =
@@ -266,9 +306,13 @@ impl<R: Read> CsvReader<R> {
             let bad = BadInput::new("the row ends before this column", advice);
             return Err(bad.at(record.last_line, Some(count + 1), self.name_at(count)));
         }
-        // Concatenated files repeat their header.
-        let is_header = || record.fields().zip(names).all(|(field, (name, _))| field.text.trim() == name);
-        if self.column_readers.len() > 1 && (!self.header.is_quoted || self.quotes_all) && is_header() {
+        // Concatenated files repeat their header, with its byte order mark if it has one.
+        let is_name = |text: &str, name: &str| {
+            text.trim_start_matches('\u{feff}').trim() == name.trim_start_matches('\u{feff}')
+        };
+        let is_header = || record.fields().zip(names).all(|(field, (name, _))| is_name(field.text, name));
+        let may_be_header = record.has_bom || (self.column_readers.len() > 1 && self.quoted != QuotedFields::Texts);
+        if may_be_header && is_header() {
             let advice = if self.options.lacks_header { "leave out --no-header" } else { "remove the line" };
             return Err(BadInput::new("the row has the names of the columns", advice).at(
                 record.first_line,
@@ -299,14 +343,16 @@ impl<R: Read> CsvReader<R> {
 /// Makes a cell of a field, by deciding whether its quotes mark it as a text. They do not if all fields of the file
 /// have quotes. In a file that does not quote all its texts, they also do not if the field needs them for its
 /// delimiters.
-fn to_cell<'a>(record: &Record, index: usize, field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
+fn to_cell<'a>(record: &Record, index: usize, field: Field<'a>, header: &Header, quoted: QuotedFields) -> Cell<'a> {
     // Such a file has one mark for NULL, so whatever else could be taken for that is a text.
     if header.dialect.quoting.has_escapes && !field.is_quoted {
         let is_null = record.is_null(index);
         let is_text = !is_null && (matches!(field.text, "" | "\\N") || field.text.eq_ignore_ascii_case("NULL"));
         return Cell { text: field.text, is_text, is_typed: is_null };
     }
-    let is_typed = header.is_quoted && !quotes_all;
-    let is_text = field.is_quoted && !quotes_all && (is_typed || !field.text.contains(header.dialect.delimiter));
+    // A text without quotes may still come after the preview.
+    let is_typed = quoted == QuotedFields::Texts && (field.is_quoted || is_export_literal(field.text));
+    let is_text =
+        field.is_quoted && quoted != QuotedFields::All && (is_typed || !field.text.contains(header.dialect.delimiter));
     Cell { text: field.text, is_text, is_typed }
 }

@@ -23,7 +23,9 @@ pub(super) struct Header {
     pub dialect: Dialect,
     /// The name of each field, and its meaning. Those without a name are unknown.
     pub fields: Vec<(String, NameMeaning)>,
-    /// Whether all names are in quotes. Then all texts are expected to be.
+    /// The number of spaces before each name.
+    pub paddings: Vec<usize>,
+    /// Whether all names are in quotes.
     pub is_quoted: bool,
     /// The line after which the rows begin.
     pub last_line: u64,
@@ -46,13 +48,17 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Inp
     }
     // Each record is tried as the header, in each dialect. The first one that names the most columns wins.
     let mut best: Option<(usize, Header, Record)> = None;
+    let mut first_naming_line = u64::MAX;
     for (delimiter, skips_spaces) in delimiters.iter().flat_map(|delimiter| [(*delimiter, false), (*delimiter, true)]) {
-        let dialect = Dialect { delimiter, skips_spaces, line_end: "\n", quoting };
+        let dialect = Dialect { delimiter, skips_spaces, quoting };
         for (titles, record) in records(lines, dialect).enumerate() {
             let header = header_from_record(&record, Header::new(dialect, titles), columns, options);
             let known =
                 header.fields.iter().filter(|(name, meaning)| !name.is_empty() && *meaning != NameMeaning::Unknown);
             let count = known.map(|(name, _)| name).collect::<BTreeSet<_>>().len();
+            if count > 0 && !is_comment(&record) {
+                first_naming_line = first_naming_line.min(record.first_line);
+            }
             if count > best.as_ref().map_or(0, |(most, ..)| *most) {
                 best = Some((count, header, record));
             }
@@ -62,13 +68,61 @@ pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Inp
     if let Some(bad) = record.error.take() {
         return Err(bad);
     }
+    check_titles(lines, &header, &record, first_naming_line)?;
+    check_renames(&header, record.first_line, options)?;
     check(&header, record.first_line, columns)?;
     Ok(header)
 }
 
+/// Whether a record is a comment such as `# Exported: May 1, 2024`.
+fn is_comment(record: &Record) -> bool {
+    record.field(0).is_some_and(|field| field.text.starts_with("# "))
+}
+
+/// Checks that no record above the header's `record` may be another header or a row, because they are all left out.
+/// `first_naming_line` is the first line that names a column, in any dialect.
+fn check_titles(lines: &[Line], header: &Header, record: &Record, first_naming_line: u64) -> InputResult<()> {
+    let filled = |one: &Record| one.fields().filter(|field| !field.text.trim().is_empty()).count();
+    let names_count = filled(record);
+    // In a file of one column, only the empty line below it tells a title from a value.
+    let is_lone_title =
+        |above: &Record| header.title_records == 1 && filled(above) == 1 && above.last_line + 1 < record.first_line;
+    let row = records(lines, header.dialect)
+        .take(header.title_records)
+        .find(|above| filled(above) >= names_count && !is_comment(above) && !is_lone_title(above));
+    let line = row.map_or(first_naming_line, |row| row.first_line.min(first_naming_line));
+    if line >= record.first_line {
+        return Ok(());
+    }
+    let bad = BadInput::new(
+        format!("this may be a header or a row, but line {} fits best as the header", record.first_line),
+        "remove this line if it is a title, and correct its names if it is the header. Import joined files one by one, \
+         and a file without a header with --no-header",
+    );
+    Err(bad.at(line, None, None))
+}
+
+/// Checks that the header has each name that the user renames or leaves out.
+fn check_renames(header: &Header, line: u64, options: &Options) -> InputResult<()> {
+    let is_absent = |from: &str| !header.fields.iter().any(|(name, _)| names::are_alike(from, name));
+    let Some((from, _)) = options.renames.iter().find(|(from, _)| is_absent(from)) else { return Ok(()) };
+    let bad = BadInput::new(
+        format!("--column names {}, which is not in the header", excerpt(from)),
+        "write the name before the = as the header has it, or leave that --column out",
+    );
+    Err(bad.at(line, None, None))
+}
+
 impl Header {
     fn new(dialect: Dialect, titles: usize) -> Self {
-        Self { dialect, fields: Vec::new(), is_quoted: false, last_line: 0, title_records: titles }
+        Self {
+            dialect,
+            fields: Vec::new(),
+            paddings: Vec::new(),
+            is_quoted: false,
+            last_line: 0,
+            title_records: titles,
+        }
     }
 }
 
@@ -82,7 +136,8 @@ fn declared_delimiter(line: &Line) -> Option<char> {
 /// The records that are not empty.
 fn records(lines: &[Line], dialect: Dialect) -> impl Iterator<Item = Record> {
     let mut lines = lines.iter().cloned();
-    std::iter::from_fn(move || Record::read(dialect, || Ok(lines.next())).ok()?).filter(|record| !record.is_blank())
+    std::iter::from_fn(move || Record::read(dialect, &[], || Ok(lines.next())).ok()?)
+        .filter(|record| !record.is_blank())
 }
 
 /// Completes `header` on the assumption that `record` is the file's header.
@@ -91,11 +146,8 @@ fn header_from_record(record: &Record, mut header: Header, columns: &[Column], o
         let name = if options.is_exact { text } else { guard::strip(Kind::Text, text).unwrap_or(text) };
         header.fields.push((name.trim().to_owned(), names::meaning(columns, options, name)));
     }
-    let is_spaced = |field: Field<'_>| !field.is_quoted && field.text.starts_with(' ');
-    header.dialect.skips_spaces |= record.fields().len() > 1 && record.fields().skip(1).all(is_spaced);
-    if !options.is_exact {
-        header.dialect.line_end = record.end;
-    }
+    header.paddings = record.leading_spaces();
+    header.dialect.skips_spaces |= header.paddings.len() > 1 && !header.paddings[1..].contains(&0);
     Header { is_quoted: record.fields().all(|field| field.is_quoted), last_line: record.last_line, ..header }
 }
 
@@ -103,8 +155,7 @@ fn header_from_record(record: &Record, mut header: Header, columns: &[Column], o
 fn positional_header(lines: &[Line], columns: &[Column], delimiters: &[char], quoting: QuotingRules) -> Header {
     let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
     let fields: Vec<_> = filled.map(|(index, column)| (column.name.clone(), NameMeaning::Column(index))).collect();
-    let line_end = lines.first().map_or("\n", |line| line.end);
-    let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, line_end, quoting };
+    let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, quoting };
     // The delimiters are tried in reverse, so that the comma, which may also be part of a number, comes last.
     let fits = |dialect: &Dialect| {
         fields.len() > 1 && records(lines, *dialect).next().is_some_and(|first| first.fields().len() >= fields.len())

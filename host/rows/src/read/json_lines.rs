@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
-    io::Read,
+    io::{self, Read},
 };
 
 use super::{
@@ -119,6 +119,29 @@ impl<R: Read> JsonReader<R> {
     }
 }
 
+impl Options {
+    /// A name that these options rename or leave out, and that no object of `json_lines` has as a key. Any object may
+    /// be the first with a key, so this reads until it has found all names. `None` too if there is no object.
+    ///
+    /// # Errors
+    ///
+    /// If the stream fails.
+    pub fn absent_key(&self, json_lines: impl Read) -> io::Result<Option<&str>> {
+        let mut absent: Vec<&str> = self.renames.iter().map(|(from, _)| from.as_str()).collect();
+        let mut lines = Lines::new(json_lines, self.encoding)?;
+        let mut has_object = false;
+        while !absent.is_empty()
+            && let Some(line) = lines.next()?
+        {
+            // A bad line is reported when it is read as a row.
+            let Ok(members) = json::parse_object(line.text.trim_start_matches('\u{feff}')) else { continue };
+            has_object = true;
+            absent.retain(|name| !members.iter().any(|(key, _)| names::are_alike(name, key)));
+        }
+        Ok(absent.first().copied().filter(|_| has_object))
+    }
+}
+
 /// The problem of a line that cannot be parsed.
 fn syntax_problem(text: &str, SyntaxError { expected, at }: SyntaxError) -> Box<BadInput> {
     let rest: String = text.chars().skip(at - 1).take(8).collect();
@@ -150,9 +173,7 @@ fn member_value(cells: &mut ColumnReader, given: Option<Json<'_>>, options: &Opt
         Some(Json::Number(text)) if kind == Kind::Text => Value::Text(text.to_owned()),
         Some(Json::Number(text)) => {
             let value = cells.read_normalized_number(text, text)?;
-            if let Value::Real(real) = value {
-                cells.check_digits(real, text)?;
-            }
+            cells.check_digits(&value, text)?;
             value
         }
         Some(Json::String(text)) => return cells.read(Cell { text: &text, is_text: true, is_typed: true }),

@@ -22,6 +22,11 @@ fn folded(name: &str) -> String {
     name.chars().filter(is_kept).flat_map(char::to_lowercase).collect()
 }
 
+/// Whether two names differ at most in letter case, spaces and the signs between words.
+pub(super) fn are_alike(one: &str, other: &str) -> bool {
+    folded(one) == folded(other)
+}
+
 /// The index of the column that a name means. Tries an exact match, then one that ignores case, and then one that also
 /// ignores spaces, `_` and `-`. A rule counts only if exactly one column matches by it.
 pub(super) fn find(columns: &[Column], name: &str) -> Option<usize> {
@@ -40,7 +45,7 @@ pub(super) fn find(columns: &[Column], name: &str) -> Option<usize> {
 
 /// What a name in a file means, after the user's renames.
 pub(super) fn meaning(columns: &[Column], options: &Options, name: &str) -> NameMeaning {
-    let name = match options.renames.iter().find(|(from, _)| folded(from) == folded(name)) {
+    let name = match options.renames.iter().find(|(from, _)| are_alike(from, name)) {
         Some((_, to)) if to.is_empty() => return NameMeaning::LeftOut,
         Some((_, to)) => to,
         None => name,

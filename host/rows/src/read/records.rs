@@ -17,10 +17,8 @@ const QUOTES_ADVICE: &str = "put the whole value in quotes, and write each quote
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dialect {
     pub delimiter: char,
-    /// Whether spaces before a field do not belong to it.
+    /// Whether spaces before a field may be padding, which does not belong to it.
     pub skips_spaces: bool,
-    /// The file's line end. Within quotes it is read as a line feed.
-    pub line_end: &'static str,
     pub quoting: QuotingRules,
 }
 
@@ -29,6 +27,8 @@ struct Span {
     range: Range<usize>,
     is_quoted: bool,
     line: u64,
+    /// The number of spaces with which it begins in the file.
+    spaces: usize,
 }
 
 /// A field of a record.
@@ -47,10 +47,12 @@ pub(super) struct Record {
     pub first_line: u64,
     /// The number of its last line.
     pub last_line: u64,
-    /// The end of its last line.
-    pub end: &'static str,
+    /// Whether it begins with U+FEFF, as the header of a file with a byte order mark does.
+    pub has_bom: bool,
     /// Why it cannot be split, with the line and the place.
     pub error: Option<Box<BadInput>>,
+    /// The end of its last line.
+    end: &'static str,
     text: String,
     spans: Vec<Span>,
     /// The indexes of the fields that are the mark for NULL of a file with escapes.
@@ -62,30 +64,36 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Reads a record from the lines that `next` gives; `None` at their end.
+    /// Reads a record from the lines that `next` gives; `None` at their end. If the dialect skips spaces, a field
+    /// without quotes loses at most as many as `paddings` has for its place, and all if there is no such place.
     pub(super) fn read(
         dialect: Dialect,
+        paddings: &[usize],
         mut next: impl FnMut() -> io::Result<Option<Line>>,
     ) -> io::Result<Option<Self>> {
         let Some(line) = next()? else { return Ok(None) };
         let mut record = Self { first_line: line.number, last_line: line.number, ..Self::default() };
         record.text.reserve(line.text.len());
-        record.add_line(dialect, &line, line.text.trim_start_matches('\u{feff}'));
+        let unmarked = line.text.trim_start_matches('\u{feff}');
+        record.has_bom = unmarked.len() < line.text.len();
+        // After the first line, U+FEFF is a character of the first value, unless it is outside of that value's quotes.
+        let skips_bom = line.number == 1 || (dialect.quoting.has_quotes && unmarked.starts_with('"'));
+        record.add_line(dialect, paddings, &line, if skips_bom { unmarked } else { line.text.as_str() });
         while let Some(opening_line) = record.open_field.as_ref().map(|open| open.line) {
             let line = if record.text.len() <= RECORD_BYTES_MAX { next()? } else { None };
             let Some(line) = line else {
                 record.fail(opening_line, BadInput::new("a quote opens here, and none closes it", QUOTES_ADVICE));
                 break;
             };
-            record.text.push_str(if record.end == dialect.line_end { "\n" } else { record.end });
-            record.add_line(dialect, &line, &line.text);
+            record.text.push_str(record.end);
+            record.add_line(dialect, paddings, &line, &line.text);
         }
         Ok(Some(record))
     }
 
     /// Splits `rest`, the text of `line`, into fields. If the line ends within a field, that field stays open, and the
     /// next call continues it.
-    fn add_line(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
+    fn add_line(&mut self, dialect: Dialect, paddings: &[usize], line: &Line, mut rest: &str) {
         self.last_line = line.number;
         self.end = line.end;
         let tabs = || line.text.matches('\t').count();
@@ -95,11 +103,14 @@ impl Record {
         });
         while self.spans.len() < FIELDS_MAX {
             let start = self.text.len();
+            let padding = paddings.get(self.spans.len()).copied().unwrap_or(usize::MAX);
             let span = self.open_field.take().unwrap_or_else(|| {
-                rest = if dialect.skips_spaces { rest.trim_start_matches(' ') } else { rest };
-                let inside = if dialect.quoting.has_quotes { rest.strip_prefix('"') } else { None };
-                rest = inside.unwrap_or(rest);
-                Span { range: start..start, is_quoted: inside.is_some(), line: line.number }
+                let spaces = rest.len() - rest.trim_start_matches(' ').len();
+                let skipped = if dialect.skips_spaces { spaces } else { 0 };
+                let inside = if dialect.quoting.has_quotes { rest[skipped..].strip_prefix('"') } else { None };
+                let unpadded = &rest[skipped.min(padding)..];
+                rest = inside.unwrap_or(unpadded);
+                Span { range: start..start, is_quoted: inside.is_some(), line: line.number, spaces }
             });
             // What remains of the line after the field's quoted or escaped text. `None` if the field continues in the
             // next line.
@@ -187,6 +198,11 @@ impl Record {
 
     pub(super) fn field(&self, index: usize) -> Option<Field<'_>> {
         self.spans.get(index).map(|span| self.field_of(span))
+    }
+
+    /// For each field, the number of spaces with which it begins in the file.
+    pub(super) fn leading_spaces(&self) -> Vec<usize> {
+        self.spans.iter().map(|span| span.spaces).collect()
     }
 
     fn field_of(&self, span: &Span) -> Field<'_> {

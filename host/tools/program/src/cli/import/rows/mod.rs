@@ -26,9 +26,10 @@ use telegraft_cli_base::{
     output::{Output, counted},
     safe_text::one_line,
     signals::StopSignals,
+    streams::stderr_line,
 };
 use telegraft_ports::{input, truncate_text};
-use telegraft_proto::v1::{GetImport, ImportProgress, ImportRows, Orphans};
+use telegraft_proto::v1::{Consistency, GetImport, ImportProgress, ImportRows, Orphans, SelectRows};
 use telegraft_rows::ReadError;
 use tokio::{sync::mpsc, task::spawn_blocking};
 use tonic::Code;
@@ -83,6 +84,10 @@ async fn import(
     let places = source.places();
     let report = ImportReporter { file, table: table.table.clone(), id: id.clone(), before: before.clone(), output };
     let mut reached = ConfirmedProgress { mark: before.clone(), ..ConfirmedProgress::default() };
+    // The mark outlives the rows, so it does not show that they are still there.
+    if before.changed > 0 && is_known_empty(&connection, &table.table, bar).await? {
+        return Err(report.emptied_table_failure());
+    }
     if before.position > 0 {
         bar.set_message("looking for the rows of an earlier run");
         let skipped;
@@ -114,6 +119,25 @@ async fn import(
         notes.extend(describe_orphans(&sender.connection, &sender.table.table).await);
     }
     report.print_result(&sender.reached, &notes)
+}
+
+/// Whether `table` has no row. An import needs no permission to read, so without that one this only warns.
+async fn is_known_empty(connection: &Connection, table: &str, bar: &ProgressBar) -> Result<bool, Failure> {
+    let request = SelectRows {
+        machine: connection.machine.clone(),
+        sql: format!("SELECT 1 FROM \"{}\" LIMIT 1", table.replace('"', "\"\"")),
+        consistency: Consistency::Linearizable.into(),
+        ..SelectRows::default()
+    };
+    match connection.machines().select(connection.request(request)).await {
+        Ok(answer) => Ok(answer.into_inner().values.is_empty()),
+        Err(status) if status.code() == Code::PermissionDenied => {
+            let warning = "it takes the permission `sql` to check that the table still has rows of the earlier run";
+            bar.suspend(|| stderr_line(format_args!("warning: {warning}")));
+            Ok(false)
+        }
+        Err(status) => Err(Failure::from_read_status("looking for the rows of an earlier run", &status)),
+    }
 }
 
 /// After an import with `--allow-orphans`: notes about the rows whose foreign keys refer to no row, in the table and in

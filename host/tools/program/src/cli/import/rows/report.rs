@@ -143,11 +143,23 @@ impl ImportReporter<'_> {
         let when = format_time(self.before.time_us);
         Failure::refused(format!(
             "{} does not begin with the {rows} that the import {:?} has put into {} until {when}: the file or the options have \
-             changed, so nothing was imported now\n  what to do: to continue that import, undo the change. To import all rows \
-             of this file, give it a new --id NAME; --on-conflict skip or update then deals with keys that the table has",
+             changed, or another release has read the file differently, so nothing was imported now\n  \
+             what to do: to continue that import, undo the change, or use that release. To import all rows of this \
+             file, give it a new --id NAME; --on-conflict skip or update then deals with keys that the table has",
             input::name(self.file),
             self.id,
             self.table
+        ))
+    }
+
+    /// The failure of an import whose table has lost the rows of an earlier run.
+    pub fn emptied_table_failure(&self) -> Failure {
+        let rows = counted(self.before.changed, "row");
+        let when = format_time(self.before.time_us);
+        Failure::refused(format!(
+            "{} is empty, although the import {:?} has put {rows} into it until {when}, so nothing was imported now\n  \
+             what to do: to import all rows of this file again, give it a new --id NAME",
+            self.table, self.id
         ))
     }
 

@@ -3,15 +3,16 @@
 //! recognized even if it was saved again in another form.
 
 use std::{
-    io::{self, BufRead as _, BufReader, Read},
+    fs::File,
+    io::{self, BufRead as _, BufReader, Cursor, Read},
     path::Path,
 };
 
 use prost::{Message as _, length_delimiter_len};
 use ring::digest::{Context, SHA256};
-use telegraft_cli_base::output::format_count;
+use telegraft_cli_base::{files, output::format_count};
 use telegraft_proto::v1::{ImportMark, ImportProgress, SqlValue, TableColumn, sql_value::Value as Sql};
-use telegraft_rows::{BadInput, Column, Format, Kind, ReadError, Reader, Value};
+use telegraft_rows::{BadInput, Column, Format, Kind, Options, ReadError, Reader, Value};
 
 use super::args::RowsArgs;
 
@@ -19,6 +20,9 @@ use super::args::RowsArgs;
 const BATCH_ROWS_MAX: usize = 2_000;
 /// Maximum size of a batch, in bytes, unless one row is larger.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+
+/// How much of a pipe is searched for the keys that `--column` names, in bytes. A pipe cannot be read twice.
+const SEARCHED_BYTES_MAX: u64 = 4 << 20;
 
 /// The bytes that are reserved for each column of a row, in addition to its value. They cover a gap with its position
 /// in the request, and what a host adds to each value of a column that has gaps.
@@ -90,8 +94,11 @@ impl RowSource {
             let advice = format!("leave {flag} out, or give --format csv");
             return Err(Box::new(BadInput { line: 1, problem, advice, ..BadInput::default() }).into());
         }
-        let from: Box<dyn Read + Send> = Box::new(from);
-        let reader = Reader::new(from, format, &columns(&table), &args.options())?;
+        let options = args.options();
+        let has_renamed_keys = format == Format::JsonLines && !options.renames.is_empty();
+        let head = if has_renamed_keys { check_renamed_keys(&mut from, path, &options)? } else { Vec::new() };
+        let from: Box<dyn Read + Send> = Box::new(Cursor::new(head).chain(from));
+        let reader = Reader::new(from, format, &columns(&table), &options)?;
         Ok(Self { reader, table, last_number: 0, last_chain: [0; 32], ahead: None })
     }
 
@@ -209,6 +216,26 @@ impl RowSource {
         let column = longest.map(|(_, index)| self.table.columns[*index].name.clone());
         Err(ReadError::Bad(Box::new(BadInput { line: row.line, place, column, problem, advice: advice.to_owned() })))
     }
+}
+
+/// Checks that JSON Lines has each key that `--column` names, before any row is sent. `from` is the file at `path`.
+/// Returns the bytes that were taken from it.
+fn check_renamed_keys(from: impl Read, path: &Path, options: &Options) -> Result<Vec<u8>, ReadError> {
+    let mut head = Vec::new();
+    let absent = if files::is_stream(path) {
+        from.take(SEARCHED_BYTES_MAX).read_to_end(&mut head)?;
+        options.absent_key(head.as_slice())?
+    } else {
+        options.absent_key(File::open(path)?)?
+    };
+    let Some(key) = absent else { return Ok(head) };
+    let mut problem = format!("--column names {key:?}, which is a key of no object");
+    let mut advice = "write the name before the = as the file has it, or leave that --column out".to_owned();
+    if head.len() as u64 == SEARCHED_BYTES_MAX {
+        problem += &format!(" in the first {} MiB of the pipe", SEARCHED_BYTES_MAX >> 20);
+        advice += ". If the key comes later, save the rows as a file, and import that";
+    }
+    Err(Box::new(BadInput { line: 1, problem, advice, ..BadInput::default() }).into())
 }
 
 /// The format of a file with this name and this beginning.
