@@ -149,6 +149,7 @@ pub use self::{
         live::OutsideWindow,
         live_reads::{LIVE_BYTES_MAX, LiveDigest, LiveEnd, LiveLane, LiveReads, LiveUpdate, LiveWork},
         reader::{LimitsAndUsage, MachineReader, calls_in_folder, check_restored_folder},
+        retries::EarlierAttempt,
         select::{SelectAnswer, SelectError, SelectResult},
         short::{Read, ReadAnswer},
         subscription::{BadPosition, Position, RewoundSubscription, Subscription},

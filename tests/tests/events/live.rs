@@ -19,7 +19,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 use tokio::time::timeout;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use super::beacon::*;
 use crate::access::closed::{ADMIN, Closed, with_token};
@@ -256,6 +256,29 @@ async fn a_removed_member_loses_its_subscription_and_its_writes_stay_out_of_the_
     checked(2, script([send("ada", "applied"), send("bob", "")])).await??;
     ensure!(next(&mut staying).await?.text == "applied");
     cluster.wait_for_agreement().await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retry_gets_the_first_reply_although_its_write_has_made_the_check_fail() -> Result<()> {
+    let cluster = start(one_host("")).await?;
+    let attempt = async |request_id: &str, text: &str| -> Result<Result<Done, Status>> {
+        let mut request = Request::new(script([send("bob", text), Action::Follow(link("bob", "forbidden"))]));
+        request.metadata_mut().insert("telegraft-client-id", "app".parse()?);
+        request.metadata_mut().insert("telegraft-request-id", request_id.parse()?);
+        Ok(BeaconClient::new(cluster.client(1)?.channel()).run_checked(request).await.map(|reply| reply.into_inner()))
+    };
+    let first = attempt("1", "leaving").await??;
+    // After this read, each check sees the write.
+    let read =
+        v1::ReadCall { method: ADMIT.into(), consistency: v1::Consistency::Linearizable.into(), ..Default::default() };
+    cluster.client(1)?.query(read, PATIENCE).await?;
+    let retried = attempt("1", "leaving").await??;
+    ensure!(retried == first, "{retried:?} is not {first:?}");
+    for (request_id, text) in [("2", "leaving"), ("1", "another write")] {
+        let told = refused(attempt(request_id, text).await?, Code::PermissionDenied, "CHECK_FAILED")?;
+        ensure!(told["applied"] == "no", "{told:?}");
+    }
     cluster.passed()
 }
 

@@ -18,7 +18,7 @@ mod calls;
 mod checkpoints;
 mod continuity;
 mod deliveries;
-mod entry;
+pub(crate) mod entry;
 mod files;
 mod halt;
 mod indexes;

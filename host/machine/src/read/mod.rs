@@ -10,6 +10,7 @@ pub(crate) mod live_reads;
 mod live_table;
 mod modules;
 pub(crate) mod reader;
+pub(crate) mod retries;
 pub(crate) mod select;
 mod settings;
 pub(crate) mod short;

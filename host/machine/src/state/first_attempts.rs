@@ -58,9 +58,7 @@ pub(crate) fn admit(
         if is_first {
             conn.execute_batch(FIRST_ATTEMPTS_TABLE)?;
         }
-        let forgotten_ms: Option<i64> = conn
-            .prepare_cached("SELECT max(newest_ms) FROM _telegraft_first_attempts WHERE start < ?1")?
-            .query_row([oldest_remembered], |row| row.get(0))?;
+        let forgotten_ms = newest_forgotten_ms(conn, oldest_remembered)?;
         if forgotten_ms.is_some_and(|forgotten_ms| first_attempt_ms <= forgotten_ms) {
             return Ok(Admission::Refused(Cause::AttemptTooOld));
         }
@@ -74,6 +72,28 @@ pub(crate) fn admit(
             .execute(params![oldest_remembered, forgotten_ms])?;
         Ok(Admission::Admitted { is_first })
     })
+}
+
+/// Whether a write with this first attempt may have been applied before the entry `oldest_remembered`. Only reads.
+/// False for a write without that time, which is 0.
+pub(crate) fn may_be_forgotten(
+    conn: &Connection,
+    oldest_remembered: u64,
+    first_attempt_ms: u64,
+) -> Result<bool, MachineFault> {
+    host_sql("the first attempts of writes", || {
+        if first_attempt_ms == 0 || !has_first_attempts_table(conn)? {
+            return Ok(false);
+        }
+        let forgotten_ms = newest_forgotten_ms(conn, oldest_remembered.cast_signed())?;
+        Ok(forgotten_ms.is_some_and(|forgotten_ms| first_attempt_ms <= forgotten_ms.cast_unsigned()))
+    })
+}
+
+/// The newest first attempt of the forgotten blocks; `None` if there is no such block.
+fn newest_forgotten_ms(conn: &Connection, oldest_remembered: i64) -> rusqlite::Result<Option<i64>> {
+    conn.prepare_cached("SELECT max(newest_ms) FROM _telegraft_first_attempts WHERE start < ?1")?
+        .query_row([oldest_remembered], |row| row.get(0))
 }
 
 #[cfg(test)]

@@ -127,6 +127,19 @@ impl<'c> SessionRequest<'c> {
 
 const _: () = assert!(CLIENT_ID_BYTES_MAX <= 2 * blake3::OUT_LEN, "see `Request::new`");
 
+/// Whether an entry from the index `oldest` on has answered this request, with the same content. It is for readers,
+/// which lack the map in memory, and scans the table.
+pub(crate) fn has_answer(conn: &Connection, oldest: Index, request: &SessionRequest<'_>) -> Result<bool, MachineFault> {
+    let read = || {
+        conn.prepare_cached(
+            "SELECT 1 FROM _telegraft_sessions WHERE at >= ?1 AND request = ?2 AND client = ?3 AND call = ?4 \
+             ORDER BY at DESC",
+        )?
+        .exists(params![oldest as i64, request.number as i64, request.session(), request.call.as_slice()])
+    };
+    read().map_err(|e| fault("cannot read the sessions", e))
+}
+
 /// The remembered requests, each with the index of its entry.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {

@@ -2,7 +2,7 @@
 //! attempt, or by the request ids of a tracked client.
 
 use bytes::Bytes;
-use telegraft_machine::{MachineOptions, SESSION_ENTRIES};
+use telegraft_machine::{EarlierAttempt, MachineOptions, SESSION_ENTRIES};
 use telegraft_ports::{Cause, Code, Machine, Outcome};
 use telegraft_proto::internal::Command;
 use telegraft_raft::{Entry, EntryKind};
@@ -123,6 +123,23 @@ fn the_time_of_a_first_attempt_lets_no_tracked_write_through_again_and_refuses_n
     apply_timed(6, START_MS).expect("an id that is not forgotten");
     apply_timed(2, now_ms).expect("a new write with a lower id");
     assert_eq!(rig.number(COUNT), 3);
+}
+
+#[test]
+fn a_reader_tells_remembered_and_forgotten_attempts_from_new_writes() {
+    let mut rig = Rig::probe();
+    let tracked = tracked_write(rig.next(), "app", 5);
+    let timed = Command { first_attempt_ms: START_MS, time_us: START_MS * 1_000, ..tracked_write(0, "timed", 5) };
+    let writes = [timed, tracked];
+    let found = |rig: &Rig| writes.each_ref().map(|write| rig.reader.earlier_attempt(write).unwrap());
+    assert_eq!(found(&rig), [EarlierAttempt::NotSeen; 2]);
+    for write in &writes {
+        rig.command(write.clone()).unwrap();
+    }
+    assert_eq!(found(&rig), [EarlierAttempt::Remembered; 2]);
+    apply_empty_entries(&mut rig, SESSION_ENTRIES);
+    assert_eq!(found(&rig), [EarlierAttempt::MayBeForgotten; 2]);
+    assert_eq!(rig.reader.earlier_attempt(&tracked_write(0, "app", 6)).unwrap(), EarlierAttempt::NotSeen);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use telegraft_directory::ClusterFeature;
+use telegraft_machine::EarlierAttempt;
 use telegraft_ports::Cause as Rejected;
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
@@ -13,10 +14,11 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 use telegraft_server_base::{
     admission::memory::ConnectionClass,
-    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
+    refusal::{AppliedStatus, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
 };
 use telegraft_server_member::host::state::HostState;
 use telegraft_server_replica::routing::reads::ModuleRead;
+use tokio::task::spawn_blocking;
 use tonic::Code;
 
 use super::{
@@ -47,9 +49,7 @@ impl ResolvedMachine {
         check_session(&call.client_id, call.request_id)?;
         self.check_first_attempt(&call)?;
         self.check_route(&call.method, caller.as_ref())?;
-        if let Some(check) = self.check_read_for(&call) {
-            Box::pin(self.run_check_read(check, &caller, deadline, connection_class)).await?;
-        }
+        let check = self.check_read_for(&call);
         let command = Command {
             client_id: call.client_id,
             request_id: call.request_id,
@@ -59,6 +59,9 @@ impl ResolvedMachine {
             body: Some(Body::Call(Call { method: call.method.clone(), payload: call.payload })),
             ..Command::default()
         };
+        if let Some(check) = check {
+            Box::pin(self.check_unless_retry(check, &command, deadline, connection_class)).await?;
+        }
         let command = self.guard_against_late_retries(command);
         let (index, payload) = self.admit_and_submit(command, &call.method, deadline, connection_class).await?;
         Ok(CallReply { payload, index, origin: self.origin.clone(), json: None })
@@ -120,6 +123,49 @@ impl ResolvedMachine {
         let (method, takes_request) = active.service.check_of(&write.method)?;
         let payload = if takes_request { write.payload.clone() } else { Bytes::new() };
         Some(ReadCall { machine: write.machine.clone(), method: method.to_owned(), payload, ..ReadCall::default() })
+    }
+
+    /// Refuses a write whose check fails, unless the machine has answered it before. The write itself may be what makes
+    /// the check fail, so its retry passes, and gets the first answer from the machine.
+    async fn check_unless_retry(
+        &self,
+        check: ReadCall,
+        command: &Command,
+        deadline: Instant,
+        connection_class: ConnectionClass,
+    ) -> Result<(), Refusal> {
+        let checked = self.run_check_read(check, &command.caller, deadline, connection_class).await;
+        let Err(refusal) = checked else { return Ok(()) };
+        if command.client_id.is_empty() || !matches!(refusal.cause, Cause::CheckFailed(_)) {
+            return Err(refusal);
+        }
+        match self.find_earlier_attempt(command.clone(), deadline, connection_class).await {
+            Ok(EarlierAttempt::Remembered) => Ok(()),
+            Ok(EarlierAttempt::NotSeen) => Err(refusal),
+            Ok(EarlierAttempt::MayBeForgotten) | Err(_) => Err(refusal.with_applied(AppliedStatus::Unknown)),
+        }
+    }
+
+    /// Looks for an earlier attempt of a write, in a state with everything that was committed before.
+    async fn find_earlier_attempt(
+        &self,
+        command: Command,
+        deadline: Instant,
+        connection_class: ConnectionClass,
+    ) -> Result<EarlierAttempt, Refusal> {
+        self.catch_up(Some(deadline.saturating_duration_since(Instant::now()))).await?;
+        let needed = self.group.newest_applied_index();
+        if self.group.applied_index() < needed && !self.group.until_visible(needed, deadline).await {
+            return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
+        }
+        // Any caller can cause this search, so it is limited like a read.
+        let admitted = self.group.read_queue.admit(&self.host.ports.bounds, connection_class, deadline)?;
+        let reader = self.reader.clone();
+        let searched = spawn_blocking(move || reader.earlier_attempt(&command)).await;
+        let found =
+            searched.map_err(|error| Refusal::panicked("a search of sessions", error))?.map_err(Refusal::read_failed);
+        admitted.end(&found);
+        found
     }
 
     /// Runs the check of a write. A cheap local read is enough to let the write pass. But this replica may be behind,
