@@ -321,7 +321,7 @@ impl Effects {
     }
 
     pub(crate) fn add_table_event(&self, event: TableEvent) {
-        self.recorder().entry.journal.table_events.push(event);
+        self.recorder().entry.journal.add_table_event(event);
     }
 
     /// The effects so far, to which the next statement may have to be undone.

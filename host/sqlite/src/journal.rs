@@ -43,6 +43,10 @@ pub enum TableEventKind {
     },
     /// The table has got this name.
     Renamed(String),
+    /// This index or trigger was dropped by a statement of its own.
+    AttachmentDropped(String),
+    /// This column was added.
+    ColumnAdded(String),
     /// This column was dropped.
     ColumnDropped(String),
     /// A column was renamed.
@@ -52,8 +56,15 @@ pub enum TableEventKind {
         /// Its new name.
         to: String,
     },
-    /// These rows were written since the last event of another kind.
+    /// These rows were written since the last change of the schema.
     RowsWritten(WrittenRows),
+    /// Since then, INSERT or UPDATE statements have given values to some columns. Those of triggers are not counted.
+    ValuesAssigned {
+        /// The columns that the statements name. `None` for an INSERT without a list of columns.
+        columns: Option<Vec<String>>,
+        /// The number of rows that the statements have changed.
+        row_count: u64,
+    },
 }
 
 /// What an entry has done, each list in its order.
@@ -71,6 +82,21 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// Adds an event. Assignments to the same columns are added up, so a loop of statements needs no more memory.
+    pub(crate) fn add_table_event(&mut self, event: TableEvent) {
+        if let TableEventKind::ValuesAssigned { columns, row_count } = &event.kind {
+            for earlier in newest_writes(&mut self.table_events).filter(|earlier| earlier.table == event.table) {
+                if let TableEventKind::ValuesAssigned { columns: earlier_columns, row_count: total } = &mut earlier.kind
+                    && *earlier_columns == *columns
+                {
+                    *total += *row_count;
+                    return;
+                }
+            }
+        }
+        self.table_events.push(event);
+    }
+
     /// Notes in the table's event that a row was written, whose values have `bytes` bytes.
     pub(crate) fn add_written_row(&mut self, table: &str, case: &PreUpdateCase, bytes: usize) {
         let mut add_to = |rows: &mut WrittenRows| {
@@ -78,9 +104,8 @@ impl Journal {
             rows.add(case, bytes, ROW_BYTES_MAX.saturating_sub(other_bytes));
             self.row_bytes = other_bytes + rows.bytes();
         };
-        for event in self.table_events.iter_mut().rev() {
-            let TableEventKind::RowsWritten(rows) = &mut event.kind else { break };
-            if event.table == table {
+        for event in newest_writes(&mut self.table_events).filter(|event| event.table == table) {
+            if let TableEventKind::RowsWritten(rows) = &mut event.kind {
                 return add_to(rows);
             }
         }
@@ -100,4 +125,12 @@ impl Journal {
         self.row_bytes += bytes + size_of::<ChangedRow>() + value_count * size_of::<Value>();
         self.rows.push(row);
     }
+}
+
+/// The events since the last change of the schema, the newest first.
+fn newest_writes(events: &mut [TableEvent]) -> impl Iterator<Item = &mut TableEvent> {
+    let newest_first = events.iter_mut().rev();
+    newest_first.take_while(|event| {
+        matches!(event.kind, TableEventKind::RowsWritten(_) | TableEventKind::ValuesAssigned { .. })
+    })
 }

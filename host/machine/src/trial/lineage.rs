@@ -30,8 +30,6 @@ pub(super) struct TableLineage {
     pub columns: Vec<NameHistory>,
     /// The rows that statements have written, which may include some that the migration has inserted.
     pub written: WrittenRows,
-    /// The names of the indexes and triggers that were dropped with the table.
-    pub dropped_attachments: Vec<String>,
     /// Whether any column was dropped, even a generated or a new one.
     has_shifted_columns: bool,
 }
@@ -39,10 +37,7 @@ pub(super) struct TableLineage {
 impl TableLineage {
     fn follow(&mut self, event: &TableEventKind) {
         match event {
-            TableEventKind::Dropped { attachments } => {
-                self.name.is_dropped = true;
-                self.dropped_attachments.clone_from(attachments);
-            }
+            TableEventKind::Dropped { .. } => self.name.is_dropped = true,
             TableEventKind::Renamed(name) => self.name.last.clone_from(name),
             TableEventKind::RowsWritten(rows) => self.written.merge(rows),
             TableEventKind::ColumnDropped(name) => {
@@ -56,6 +51,9 @@ impl TableLineage {
                     column.last.clone_from(to);
                 }
             }
+            TableEventKind::AttachmentDropped(_)
+            | TableEventKind::ColumnAdded(_)
+            | TableEventKind::ValuesAssigned { .. } => {}
         }
         // The keys of these rows are found by the positions of their columns.
         self.written.is_unlisted |= self.has_shifted_columns && !self.written.values.is_empty();
@@ -73,7 +71,6 @@ pub(super) fn trace(before: &Connection, events: &[TableEvent]) -> rusqlite::Res
                 name: NameHistory::new(name),
                 columns,
                 written: WrittenRows::default(),
-                dropped_attachments: Vec::new(),
                 has_shifted_columns: false,
             });
         }

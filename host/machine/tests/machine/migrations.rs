@@ -109,6 +109,10 @@ fn a_dry_run_counts_the_rows_and_values_that_a_migration_loses() {
         ("ALTER TABLE bookings DROP COLUMN note", "4 bookings note"),
         ("ALTER TABLE bookings DROP COLUMN note; ALTER TABLE bookings ADD COLUMN note TEXT", "4 bookings note"),
         ("ALTER TABLE bookings DROP COLUMN note; ALTER TABLE bookings ADD COLUMN remark TEXT", "4 bookings note"),
+        (
+            "CREATE TABLE b AS SELECT * FROM bookings; DROP TABLE bookings; ALTER TABLE b RENAME TO bookings",
+            "1 bookings PRIMARY_KEY",
+        ),
         ("DELETE FROM bookings", "10 bookings"),
         ("DELETE FROM rooms WHERE id = 71", "5 bookings, 1 rooms"),
         ("REPLACE INTO bookings (id, room, minutes) VALUES (1, 71, 5)", "1 bookings note"),
@@ -163,8 +167,9 @@ fn renames_copies_and_empty_columns_are_no_loss() {
         &replacement("room, minutes REAL, note", "SELECT id, room, minutes * 1.5, ifnull(note, '') FROM bookings"),
         "CREATE TABLE r (id INTEGER PRIMARY KEY, name TEXT NOT NULL); INSERT INTO r SELECT * FROM rooms; DROP TABLE rooms;
          ALTER TABLE r RENAME TO rooms",
-        "ALTER TABLE bookings RENAME TO old; CREATE TABLE bookings AS SELECT * FROM old; DROP TABLE old",
-        "CREATE TABLE archive AS SELECT * FROM bookings; DROP TABLE bookings; CREATE TABLE bookings (id)",
+        "ALTER TABLE bookings RENAME TO old; CREATE TABLE bookings AS SELECT * FROM old; DROP TABLE old;
+         CREATE UNIQUE INDEX ids ON bookings (id)",
+        "CREATE TABLE archive AS SELECT * FROM bookings; DROP TABLE bookings; CREATE TABLE bookings (id PRIMARY KEY)",
         "ALTER TABLE bookings RENAME TO visits; UPDATE visits SET minutes = minutes + 1",
         "ALTER TABLE bookings RENAME COLUMN minutes TO seconds; UPDATE bookings SET seconds = seconds * 60;
          ALTER TABLE bookings DROP COLUMN unused",

@@ -63,7 +63,7 @@ pub(super) struct DdlTableSizes {
 
 impl DdlTableSizes {
     /// Measures the tables of the last compiled statement. Also records that the open transaction changes the schema.
-    pub(super) fn measure(context: &mut StatementContext<'_>) -> Result<DdlTableSizes, SqlEnd> {
+    pub(super) fn measure(context: &mut StatementContext<'_>, sql: &str) -> Result<DdlTableSizes, SqlEnd> {
         context.transaction.schema_changed = true;
         let tables = context.policy.ddl_tables();
         let before = sizes(context, &tables)?;
@@ -73,7 +73,7 @@ impl DdlTableSizes {
         let ticks = ticks.map_err(|e| SqlEnd::Ended(fault("cannot count the pages of a table", e).into()))?;
         context.policy.expect_page_ticks(ticks);
         context.policy.effects().begin_ddl(tables.iter().map(|(table, _)| table.clone()));
-        let operation = TableOperation::of_statement(context.policy, context.conn).map_err(columns_fault)?;
+        let operation = TableOperation::of_statement(context.policy, context.conn, sql).map_err(columns_fault)?;
         Ok(DdlTableSizes { tables, before, operation })
     }
 

@@ -83,6 +83,7 @@ use crate::{
     cost::{compiling::text_steps, reach::REACH_MIN},
     errors::SqlEnd,
     policy::Mode,
+    table_events::record_assignments,
     value::{Rows, Value},
 };
 
@@ -208,6 +209,9 @@ impl Database {
             }
         };
         self.policy.effects().end_ddl();
+        if let Ok(row_count) = &ended {
+            record_assignments(&self.policy, sql, *row_count);
+        }
         self.track_statement(sql, params, ended.is_ok())?;
         ended
     }
@@ -239,7 +243,7 @@ impl Database {
         let resized = if kind.ddl {
             definition::check(&context, sql)?;
             context.charge(schema.reading_cost());
-            Some(DdlTableSizes::measure(&mut context)?)
+            Some(DdlTableSizes::measure(&mut context, sql)?)
         } else {
             None
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
-    digest::{self, Digest},
+    digest::{self, Digest, Variety},
     scratch::{Collapses, ListedRow, PairBy, RowList, Scratch},
     side::Side,
 };
@@ -15,6 +15,9 @@ pub(super) struct ColumnPair {
     pub new: Option<usize>,
     /// Whether the old column was dropped, alone or with its table. The new one then only has its name.
     pub is_replaced: bool,
+    /// The number of values that statements have assigned to the new column. `None` if no old row can have got its
+    /// default unasked, because neither the column nor rows were replaced.
+    pub assigned_count: Option<u64>,
 }
 
 /// A number of rows, and the one with the lowest id as an example.
@@ -51,6 +54,7 @@ impl Absence {
 /// Old rows with only those of their values that are missing for one reason. They are lost unless they have a copy.
 ///
 /// The key of each row is the digest of its identifying columns, and a row that has vanished has no partner.
+/// A value that is not missing is listed as NULL. A blank one of a vanished row or a dropped column is listed as empty.
 pub(super) struct MissingValues<'a> {
     pub absence: Absence,
     pub rows: RowList<'a>,
@@ -82,7 +86,10 @@ impl Comparison<'_> {
         let new_sums = self.new.as_ref().map(|new| new.fingerprints(scratch)).transpose()?;
         let new_sum = |pair: &ColumnPair| new_sums.as_ref().zip(pair.new).map_or(0, |(sums, new)| sums.columns[new]);
         let differing = self.columns.iter().filter(|pair| old_sums.columns[pair.old] != new_sum(pair));
-        let mut columns: Vec<_> = differing.map(|pair| ColumnChanges::new(*pair, self.new.as_ref())).collect();
+        let unchanged = self.columns.iter().filter(|pair| old_sums.columns[pair.old] == new_sum(pair));
+        let unchanged_sums: BTreeSet<_> = unchanged.map(|pair| old_sums.columns[pair.old]).collect();
+        let mut columns: Vec<_> =
+            differing.map(|pair| ColumnChanges::new(*pair, self, unchanged_sums.contains(&new_sum(pair)))).collect();
         let may_lack_rows = self.finds_vanished_rows && new_sums.is_none_or(|sums| sums.keys != old_sums.keys);
         if columns.is_empty() && !may_lack_rows {
             return Ok(Differences::default());
@@ -121,6 +128,9 @@ impl Comparison<'_> {
         old_rows.pair_with(new_rows, PairBy::Key, |mut old, new| {
             old.key = digest::of_columns(&old.values, &identifying_columns);
             let Some(new) = new else {
+                for value in &mut old.values {
+                    *value = as_missing(*value);
+                }
                 // A copy of the row is found by these values, so they need no copy of their own.
                 for column in &identifying_columns {
                     old.values[*column] = digest::NULL;
@@ -137,7 +147,7 @@ impl Comparison<'_> {
                 let without_values =
                     || ListedRow { partner: Some(new.id), values: vec![digest::NULL; old.values.len()], ..old };
                 let row = rows[absence as usize].get_or_insert_with(without_values);
-                row.values[column.pair.old] = old.values[column.pair.old];
+                row.values[column.pair.old] = as_missing(old.values[column.pair.old]);
             }
             for (list, row) in lists.iter_mut().zip(rows) {
                 row.map_or(Ok(()), |row| list.rows.push(&row))?;
@@ -147,6 +157,11 @@ impl Comparison<'_> {
         lists.retain(|list| !list.rows.is_empty());
         Ok(lists)
     }
+}
+
+/// How a value is listed in [`MissingValues`].
+fn as_missing(value: Digest) -> Digest {
+    if digest::is_blank(value) { digest::EMPTY } else { value }
 }
 
 /// Counts the changes of each column, and returns the values that collapse.
@@ -178,36 +193,37 @@ fn count_changes<'s>(
     transitions.into_collapses()
 }
 
-/// The new values of a column in the rows in which it has changed its meaning, other than blank ones.
-#[derive(Clone, Copy)]
-enum Replacements {
-    None,
-    One(Digest),
-    Several,
-}
-
 /// What has happened to the values of a column.
 struct ColumnChanges {
     pair: ColumnPair,
-    /// The SQL of the new column's default.
-    default: Option<String>,
+    /// Whether the new column has a default.
+    has_default: bool,
+    /// The digests of that default, if it is a literal that the old column has too.
+    kept_default: Vec<Digest>,
+    /// Whether the new column has the values of another one, which is unchanged.
+    is_duplicate: bool,
     changed: Tally,
     has_blanked_values: bool,
-    replacements: Replacements,
-    /// Whether the only replacement is the default. Values that are converted may hit the default too, but then others
-    /// become something else.
-    is_reset: bool,
+    /// The new values in the rows in which the column has changed its meaning, other than blank ones.
+    replacements: Variety,
+    replacement_count: u64,
 }
 
 impl ColumnChanges {
-    fn new(pair: ColumnPair, new: Option<&Side<'_>>) -> Self {
+    fn new(pair: ColumnPair, comparison: &Comparison<'_>, is_duplicate: bool) -> Self {
+        let old_default = comparison.old.table.columns[pair.old].default.as_deref();
+        let new_column = comparison.new.as_ref().zip(pair.new).map(|(new, place)| &new.table.columns[place]);
+        let new_default = new_column.and_then(|column| column.default.as_deref());
+        let kept_default = new_default.filter(|_| new_default == old_default);
         Self {
             pair,
-            default: new.zip(pair.new).and_then(|(new, place)| new.table.columns[place].default.clone()),
+            has_default: new_default.is_some(),
+            kept_default: kept_default.and_then(digest::of_default).unwrap_or_default(),
+            is_duplicate,
             changed: Tally::default(),
             has_blanked_values: false,
-            replacements: Replacements::None,
-            is_reset: false,
+            replacements: Variety::None,
+            replacement_count: 0,
         }
     }
 
@@ -215,28 +231,30 @@ impl ColumnChanges {
         if !is_replaced(old, new) {
             return;
         }
-        match self.replacements {
-            _ if digest::is_blank(new) => self.has_blanked_values = true,
-            Replacements::None => {
-                self.replacements = Replacements::One(new);
-                self.is_reset = self.may_be_default(new);
-            }
-            Replacements::One(first) if first == new => {}
-            _ => {
-                self.replacements = Replacements::Several;
-                self.is_reset = false;
-            }
+        if digest::is_blank(new) {
+            self.has_blanked_values = true;
+        } else {
+            self.replacements.include(new);
+            self.replacement_count += 1;
         }
     }
 
-    /// A default that is no literal may have any value, which a column gets if a copy leaves it out.
-    fn may_be_default(&self, value: Digest) -> bool {
-        let Some(default) = &self.default else { return false };
-        digest::of_default(default).map_or(self.pair.is_replaced, |digests| digests.contains(&value))
+    /// Whether the replacements owe nothing to the old values, as opposed to a conversion.
+    fn is_overwritten(&self) -> bool {
+        // What no statement has assigned is the default, even if that is random.
+        let is_left_out = self.pair.assigned_count.is_some_and(|assigned| assigned < self.replacement_count);
+        let is_unrelated = match self.replacements {
+            Variety::None => false,
+            // Values that are converted may hit the default too, but then others become something else.
+            Variety::One(value) => self.kept_default.contains(&value),
+            // In a single value, two columns may agree by chance.
+            Variety::Several => self.is_duplicate,
+        };
+        (self.has_default && is_left_out) || is_unrelated
     }
 
     fn may_lack_values(&self) -> bool {
-        self.pair.new.is_none() || self.has_blanked_values || self.is_reset
+        self.pair.new.is_none() || self.has_blanked_values || self.is_overwritten()
     }
 
     /// Why the old row's value is missing in the new one; `None` if it is there, perhaps converted.
@@ -248,11 +266,11 @@ impl ColumnChanges {
     ) -> rusqlite::Result<Option<Absence>> {
         let old_value = old.values[self.pair.old];
         let Some(new_value) = self.pair.new.map(|place| new.values[place]) else {
-            return Ok((!digest::is_blank(old_value)).then_some(Absence::ColumnDropped));
+            return Ok(Some(Absence::ColumnDropped));
         };
         Ok(if !is_replaced(old_value, new_value) {
             None
-        } else if digest::is_blank(new_value) || self.is_reset {
+        } else if digest::is_blank(new_value) || self.is_overwritten() {
             Some(Absence::Erased)
         } else {
             collapses.contains(self.pair.old, new_value)?.then_some(Absence::Collapsed)

@@ -1,9 +1,11 @@
 //! Looks for copies of [missing values](MissingValues): in other columns of their rows, and under their rows' keys in the
 //! tables that the migration has filled.
 
+use std::collections::BTreeMap;
+
 use super::{
     comparison::{Absence, MissingValues},
-    digest::{self, Digest},
+    digest::{self, Digest, Variety},
     scratch::{ListedRow, PairBy, RowList, Scratch},
     side::{RowKey, Side},
     table::{Selection, Table},
@@ -11,6 +13,9 @@ use super::{
 
 /// A column is a copy only if it has the missing value in so many rows for each in which it has another.
 const AGREEMENTS_PER_CONTRADICTION: u64 = 9;
+
+/// Maximum number of distinct values in a column that marks rows by their origin, such as a role.
+const LABELS_MAX: usize = 64;
 
 /// A table into which the migration has written, and which may have copies from another.
 pub(super) struct Receiver<'a> {
@@ -50,6 +55,8 @@ pub(super) struct Place {
     pub column: usize,
     /// Whether the migration has added it to the table that misses the values.
     pub is_added: bool,
+    /// Whether it continues an old column, so that it may have the missing values by chance.
+    pub has_own_values: bool,
 }
 
 /// How a column of the new state compares with the missing values of an old one.
@@ -57,26 +64,38 @@ pub(super) struct Place {
 struct Evidence {
     agreements: u64,
     contradictions: u64,
-    first_agreement: Option<Digest>,
-    /// Whether the columns agree in more than one flag, such as 1.
-    is_telling: bool,
+    /// The values in which the columns agree.
+    agreed: Variety,
+    /// The values that the new column has where the old one is blank.
+    fillers: Variety,
+    filler_count: u64,
 }
 
 impl Evidence {
     fn add(&mut self, missing: Digest, found: Digest) {
-        if digest::meaning(missing) == digest::meaning(found) {
+        if digest::is_blank(found) {
+            return;
+        }
+        if digest::is_blank(missing) {
+            self.filler_count += 1;
+            self.fillers.include(found);
+        } else if digest::meaning(missing) == digest::meaning(found) {
             self.agreements += 1;
-            self.is_telling |= !digest::is_flag(missing) || *self.first_agreement.get_or_insert(missing) != missing;
-        } else if !digest::is_blank(found) {
+            self.agreed.include(found);
+        } else {
             self.contradictions += 1;
         }
     }
 
-    /// `is_expected` says whether the column's name or origin suggests a copy.
-    fn shows_copy(&self, is_expected: bool) -> bool {
-        let mostly_agrees =
-            self.agreements > 0 && self.agreements >= self.contradictions * AGREEMENTS_PER_CONTRADICTION;
-        mostly_agrees && (self.is_telling || is_expected)
+    /// `is_namesake` says whether the two columns have the same name.
+    fn shows_copy(&self, place: Place, is_namesake: bool) -> bool {
+        // A copy may have a constant instead of NULL. Other values there hide which rows were blank.
+        let has_constant_filler = matches!(self.fillers, Variety::One(_)) && self.fillers != self.agreed;
+        let hides_blanks = place.has_own_values && !is_namesake && !has_constant_filler;
+        let contradictions = self.contradictions + if hides_blanks { self.filler_count } else { 0 };
+        let mostly_agrees = self.agreements > 0 && self.agreements >= contradictions * AGREEMENTS_PER_CONTRADICTION;
+        let agrees_in_one_flag = matches!(self.agreed, Variety::One(value) if digest::is_flag(value));
+        mostly_agrees && (!agrees_in_one_flag || place.is_added || is_namesake)
     }
 }
 
@@ -88,7 +107,7 @@ struct Search<'a> {
     by: PairBy,
     /// Whether a row that has vanished counts as copied although some of its values are not.
     takes_partial_rows: bool,
-    /// Whether a row that has nothing but its key counts as copied if that key is there.
+    /// Whether a row that has nothing but its key may count as copied if that key is there.
     takes_bare_keys: bool,
 }
 
@@ -122,7 +141,9 @@ impl<'s> MissingValues<'s> {
                 break;
             }
             let others = receiver.table.all_columns().into_iter().filter(|column| !key.contains(column));
-            let places: Vec<_> = others.map(|column| Place { column, is_added: false }).collect();
+            let is_inherited = |column: usize| source.column(&receiver.table.columns[column].name).is_some();
+            let places: Vec<_> =
+                others.map(|column| Place { column, is_added: false, has_own_values: is_inherited(column) }).collect();
             let search = Search {
                 source,
                 // Unrelated tables often have the same ids.
@@ -142,7 +163,9 @@ impl Search<'_> {
     fn remove_copies<'s>(&self, scratch: &'s Scratch<'s>, missing: &mut RowList<'s>) -> rusqlite::Result<()> {
         let target_rows = self.target.list(scratch, self.places.iter().map(|place| place.column).collect())?;
         let copies = self.find_copies(missing, &target_rows)?;
-        if copies.is_empty() && !self.takes_bare_keys {
+        let has_copies = !copies.is_empty()
+            || (self.takes_bare_keys && self.keys_stem_from_source(scratch, missing, &target_rows)?);
+        if !has_copies {
             return Ok(());
         }
         let has_values = |row: &ListedRow| !row.values.iter().copied().all(digest::is_blank);
@@ -167,13 +190,49 @@ impl Search<'_> {
         Ok(())
     }
 
+    /// Whether the target tells which keys the source had. It does not if they are mixed with others.
+    fn keys_stem_from_source<'s>(
+        &self,
+        scratch: &'s Scratch<'s>,
+        missing: &RowList<'_>,
+        target_rows: &RowList<'_>,
+    ) -> rusqlite::Result<bool> {
+        let (found_count, further_count) = count_pairs(target_rows, missing)?;
+        if found_count == 0 {
+            return Ok(false);
+        }
+        if further_count == 0 || self.has_label(missing, target_rows, found_count + further_count)? {
+            return Ok(true);
+        }
+        // A backup also has the rows that stay.
+        let key = RowKey::Columns(self.source.identifying_columns());
+        let source_rows = Side { table: self.source, selection: Selection::All, key }.list(scratch, Vec::new())?;
+        Ok(count_pairs(target_rows, &source_rows)?.1 == 0)
+    }
+
+    /// Whether one value of a column marks exactly the missing rows among the target's, which are `row_count`.
+    fn has_label(&self, missing: &RowList<'_>, target_rows: &RowList<'_>, row_count: usize) -> rusqlite::Result<bool> {
+        let mut missing_sum = 0_i64;
+        missing.for_each(|row| missing_sum = missing_sum.wrapping_add(digest::hash(row.key)))?;
+        // For each column and each of its values, the fingerprint of the keys.
+        let mut columns = vec![BTreeMap::<Digest, i64>::new(); self.places.len()];
+        // A column whose values all differ, such as an id, marks any single row.
+        let labels_max = row_count.saturating_sub(1).clamp(2, LABELS_MAX);
+        target_rows.for_each(|row| {
+            for (place, sums) in self.places.iter().zip(&mut columns).filter(|(_, sums)| sums.len() <= labels_max) {
+                let sum = sums.entry(row.values[place.column]).or_default();
+                *sum = sum.wrapping_add(digest::hash(row.key));
+            }
+        })?;
+        Ok(columns.iter().any(|sums| sums.len() <= labels_max && sums.values().any(|sum| *sum == missing_sum)))
+    }
+
     /// The old columns that have a copy, each with the column that is its best one.
     fn find_copies(&self, missing: &RowList<'_>, target_rows: &RowList<'_>) -> rusqlite::Result<Vec<(usize, usize)>> {
         let mut evidence = vec![Vec::new(); self.source.columns.len()];
         missing.pair_with(target_rows, self.by, |row, counterpart| {
             let Some(counterpart) = counterpart else { return Ok(()) };
-            for (value, of_column) in
-                row.values.iter().zip(&mut evidence).filter(|(value, _)| !digest::is_blank(**value))
+            for (value, of_column) in row.values.iter().zip(&mut evidence).filter(|(value, _)| **value != digest::NULL)
             {
                 of_column.resize(self.places.len(), Evidence::default());
                 for (place, of_place) in self.places.iter().zip(of_column) {
@@ -185,10 +244,22 @@ impl Search<'_> {
         let mut copies = Vec::new();
         for (old, of_column) in evidence.iter().enumerate() {
             let namesake = self.target.table.column(&self.source.columns[old].name);
-            let is_expected = |place: &Place| place.is_added || namesake == Some(place.column);
-            let shown = self.places.iter().zip(of_column).filter(|(place, one)| one.shows_copy(is_expected(place)));
+            let candidates = self.places.iter().zip(of_column);
+            let shown = candidates.filter(|(place, one)| one.shows_copy(**place, namesake == Some(place.column)));
             copies.extend(shown.max_by_key(|(_, one)| one.agreements).map(|(place, _)| (old, place.column)));
         }
         Ok(copies)
     }
+}
+
+/// How many of the `rows` have a counterpart with their key among the `others`, and how many have none.
+fn count_pairs(rows: &RowList<'_>, others: &RowList<'_>) -> rusqlite::Result<(usize, usize)> {
+    let mut paired_count = 0;
+    let mut single_count = 0;
+    rows.pair_with(others, PairBy::Key, |_, counterpart| {
+        paired_count += usize::from(counterpart.is_some());
+        single_count += usize::from(counterpart.is_none());
+        Ok(())
+    })?;
+    Ok((paired_count, single_count))
 }

@@ -8,7 +8,7 @@ use rusqlite::types::ValueRef;
 pub(super) type Digest = i64;
 
 pub(super) const NULL: Digest = 0;
-const EMPTY: Digest = 1;
+pub(super) const EMPTY: Digest = 1;
 const ZERO: Digest = 2;
 const ONE: Digest = 3;
 const FALSE_TEXT: Digest = 4;
@@ -16,6 +16,22 @@ const TRUE_TEXT: Digest = 5;
 
 /// Length of the longest text that is tried as a number, in bytes.
 const NUMBER_BYTES_MAX: usize = 24;
+
+/// How many distinct values were seen.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Variety {
+    #[default]
+    None,
+    One(Digest),
+    Several,
+}
+
+impl Variety {
+    pub(super) fn include(&mut self, value: Digest) {
+        let is_only_value = *self == Self::None || *self == Self::One(value);
+        *self = if is_only_value { Self::One(value) } else { Self::Several };
+    }
+}
 
 pub(super) fn hash(value: impl Hash) -> i64 {
     let mut hasher = DefaultHasher::new();

@@ -6,15 +6,17 @@
 //! |---|---|
 //! | `digest`, `table`, `side` | read rows as digests |
 //! | `scratch` | keeps and sorts them on the disk |
+//! | `history` | follows the names of new tables and columns, and counts the values that statements assign |
 //! | `successor` | decides what each table and column has become, and by which key rows are paired |
 //! | `comparison` | finds the values that change, and those that are missing from their place |
 //! | `copies` | takes from the missing values those that are somewhere else now. The rest is lost |
-//! | `attachments` | finds lost counters, unique indexes and triggers |
+//! | `attachments` | finds lost counters, keys, unique indexes and triggers |
 
 mod attachments;
 mod comparison;
 mod copies;
 mod digest;
+mod history;
 mod scratch;
 mod side;
 mod successor;
@@ -29,8 +31,9 @@ use telegraft_proto::v1::{DataLoss, ValueChange, ValueExample, data_loss::Reason
 use telegraft_sqlite::{Database, TableEvent, fault, on_large_stack};
 
 use self::{
-    comparison::{Absence, ColumnPair, Comparison, MissingValues, Tally},
+    comparison::{Absence, Comparison, MissingValues, Tally},
     copies::{Place, Receiver},
+    history::History,
     scratch::Scratch,
     successor::Succession,
     table::{Selection, Table},
@@ -80,6 +83,7 @@ fn compare<'a>(
     scratch: &'a Scratch<'a>,
 ) -> rusqlite::Result<DataFindings> {
     let lineages = lineage::trace(before, events)?;
+    let history = History::trace(&lineages, events);
     let mut new_tables = Vec::new();
     for name in table_names(after)? {
         new_tables.extend(Table::after(after, &name)?);
@@ -87,29 +91,39 @@ fn compare<'a>(
     let mut successions = Vec::new();
     for lineage in &lineages {
         let old = Table::before(before, &lineage.name.original)?;
-        successions.push(Succession::new(lineage, old, successor_of(lineage, &lineages, &new_tables)));
+        let new = successor_of(lineage, &lineages, &history, &new_tables);
+        successions.push(Succession::new(lineage, &history, old, new));
     }
     let receivers: Vec<_> = new_tables.iter().filter_map(|table| as_receiver(table, &successions)).collect();
     let mut findings = DataFindings::default();
     for succession in &successions {
         for comparison in succession.comparisons(scratch)? {
-            findings.add_differences(scratch, succession, &comparison, &receivers)?;
+            findings.add_differences(scratch, succession, &history, &comparison, &receivers)?;
         }
-        if let Some(new) = succession.new {
-            findings.losses.extend(attachments::find_losses(&succession.old, succession.lineage, new)?);
+        let has_lost_rows =
+            findings.losses.iter().any(|loss| loss.table == succession.old.name && loss.column.is_empty());
+        if let Some(heir) = attachments::find_heir(succession, &history, &receivers, has_lost_rows) {
+            findings.losses.extend(attachments::find_losses(succession, &history, heir)?);
         }
     }
     Ok(findings)
 }
 
-/// The table itself, or if it was dropped, a new table that has taken its name.
-fn successor_of<'a>(table: &TableLineage, all: &[TableLineage], new_tables: &'a [Table<'a>]) -> Option<&'a Table<'a>> {
+/// The table itself, or if it was dropped, a new table that has taken its name, and may have been renamed since.
+fn successor_of<'a>(
+    table: &TableLineage,
+    all: &[TableLineage],
+    history: &History,
+    new_tables: &'a [Table<'a>],
+) -> Option<&'a Table<'a>> {
     let named = |name: &str| new_tables.iter().find(|new| new.name.eq_ignore_ascii_case(name));
     if !table.name.is_dropped {
         return named(&table.name.last);
     }
     let mut namesakes = [&table.name.original, &table.name.last].into_iter().filter_map(|name| named(name));
-    namesakes.find(|new| !all.iter().any(|other| other.name.is_now(&new.name)))
+    let namesake = namesakes.find(|new| !all.iter().any(|other| other.name.is_now(&new.name)));
+    let replacements = history.replacements(table);
+    namesake.or_else(|| new_tables.iter().find(|new| replacements.iter().any(|one| one.is_now(&new.name))))
 }
 
 /// `None` unless the migration has given the table new rows, or has filled new columns.
@@ -137,6 +151,7 @@ impl DataFindings {
         &mut self,
         scratch: &'s Scratch<'s>,
         succession: &Succession<'_>,
+        history: &History,
         comparison: &Comparison<'_>,
         receivers: &[Receiver<'_>],
     ) -> rusqlite::Result<()> {
@@ -151,8 +166,9 @@ impl DataFindings {
             });
         }
         for mut missing in differences.missing {
+            let unused_columns = unused_columns(old, &missing)?;
             if let Some(new) = &comparison.new {
-                let places = own_places(succession, new.table, missing.absence, &differences.changes);
+                let places = own_places(succession, history, new.table, missing.absence, &self.changes);
                 missing.remove_copies_in_own_rows(scratch, old, new, places)?;
             }
             for receiver in receivers {
@@ -160,39 +176,32 @@ impl DataFindings {
                     missing.remove_copies_in(scratch, old, receiver)?;
                 }
             }
-            self.add_losses(succession, comparison, &missing)?;
+            self.add_losses(succession, comparison, &missing, &unused_columns)?;
         }
         Ok(())
     }
 
-    /// Counts the rows and values that have no copy.
+    /// Counts the rows and values that have no copy, other than those of the `unused_columns`.
     fn add_losses(
         &mut self,
         succession: &Succession<'_>,
         comparison: &Comparison<'_>,
         lost: &MissingValues<'_>,
+        unused_columns: &[usize],
     ) -> rusqlite::Result<()> {
         let old = &succession.old;
         let mut rows = Tally::default();
         let mut columns = vec![Tally::default(); old.columns.len()];
-        // A dropped column that has only its default has never been used, as after a migration that is undone at once.
-        let default_of = |column: &Column| digest::of_default(column.default.as_deref()?);
-        let mut unused_values: Vec<_> = old.columns.iter().map(default_of).collect();
         lost.rows.for_each(|row| {
             if row.partner.is_none() {
                 return rows.add(row.id, None);
-            }
-            for (unused, value) in unused_values.iter_mut().zip(&row.values) {
-                unused.take_if(|unused| !digest::is_blank(*value) && !unused.contains(value));
             }
             for (tally, _) in columns.iter_mut().zip(row.values).filter(|(_, value)| !digest::is_blank(*value)) {
                 tally.add(row.id, row.partner);
             }
         })?;
-        for (tally, unused) in columns.iter_mut().zip(unused_values) {
-            if unused.is_some() && lost.absence == Absence::ColumnDropped {
-                tally.count = 0;
-            }
+        for column in unused_columns {
+            columns[*column].count = 0;
         }
         let reason = match lost.absence {
             Absence::RowVanished | Absence::ColumnDropped => Reason::Unspecified,
@@ -214,17 +223,45 @@ impl DataFindings {
     }
 }
 
+/// The dropped columns that have only their default. They have never been used, as after a migration that is undone
+/// at once.
+fn unused_columns(old: &Table<'_>, missing: &MissingValues<'_>) -> rusqlite::Result<Vec<usize>> {
+    if missing.absence != Absence::ColumnDropped {
+        return Ok(Vec::new());
+    }
+    let default_of = |column: &Column| digest::of_default(column.default.as_deref()?);
+    let mut defaults: Vec<_> = old.columns.iter().map(default_of).collect();
+    missing.rows.for_each(|row| {
+        for (default, value) in defaults.iter_mut().zip(&row.values) {
+            default.take_if(|default| !digest::is_blank(*value) && !default.contains(value));
+        }
+    })?;
+    Ok(old.all_columns().into_iter().filter(|column| defaults[*column].is_some()).collect())
+}
+
 /// The columns of the `new` table that may have copies of values from their own rows. The copy of a dropped column may
 /// stem from an earlier migration. A value that is overwritten must have been moved by this one.
 fn own_places(
     succession: &Succession<'_>,
+    history: &History,
     new: &Table<'_>,
     absence: Absence,
-    changes: &[(ColumnPair, Tally)],
+    changes: &[ValueChange],
 ) -> Vec<Place> {
-    let has_changed = |column: usize| changes.iter().any(|(pair, _)| pair.new == Some(column));
-    let places = new.all_columns().into_iter().map(|column| Place { column, is_added: succession.is_added(column) });
-    places.filter(|place| absence == Absence::ColumnDropped || place.is_added || has_changed(place.column)).collect()
+    let old = &succession.old;
+    let changes = changes.iter().filter(|change| change.table == old.name);
+    let changed_columns: Vec<_> =
+        changes.filter_map(|change| succession.columns[old.column(&change.column)?].new).collect();
+    let mut places = Vec::new();
+    for (column, Column { name, default, .. }) in new.columns.iter().enumerate() {
+        let is_added = succession.is_added(column);
+        let has_only_default = is_added && default.is_some() && history.assigned_count(&new.name, name) == 0;
+        let has_own_values = !is_added && !changed_columns.contains(&column);
+        if !has_only_default && (absence == Absence::ColumnDropped || !has_own_values) {
+            places.push(Place { column, is_added, has_own_values });
+        }
+    }
+    places
 }
 
 /// The example row of a tally, with its values in these columns.

@@ -2,6 +2,7 @@
 
 use super::{
     comparison::{ColumnPair, Comparison},
+    history::History,
     scratch::Scratch,
     side::{RowKey, Side},
     table::{Selection, Table},
@@ -17,23 +18,49 @@ pub(super) struct Succession<'a> {
     pub columns: Vec<ColumnPair>,
 }
 
+/// One pair for each column of the `lineage`, with the column that it has become in the table `new`.
+pub(super) fn pair_columns(lineage: &TableLineage, history: &History, new: Option<&Table<'_>>) -> Vec<ColumnPair> {
+    let place_of = |name: &str| new.and_then(|new| new.column(name));
+    let mut replacements = history.replacements(lineage);
+    replacements.retain(|table| table.is_dropped || new.is_some_and(|new| table.is_now(&new.name)));
+    let mut columns = Vec::new();
+    for (place, name) in lineage.columns.iter().enumerate() {
+        let last_name = replacements.iter().try_fold(name.last.clone(), |name, table| table.follow_column(name));
+        let new = if name.is_dropped { None } else { last_name.and_then(|name| place_of(&name)) };
+        let is_replaced = name.is_dropped || lineage.name.is_dropped;
+        columns.push(ColumnPair { old: place, new, is_replaced, assigned_count: None });
+    }
+    // A column that is gone is succeeded by one with its name, unless another column was given that name.
+    for (place, name) in lineage.columns.iter().enumerate() {
+        if columns[place].new.is_none() {
+            let mut namesakes = [&name.original, &name.last].into_iter().filter_map(|name| place_of(name));
+            let free = namesakes.find(|new| columns.iter().all(|pair| pair.new != Some(*new)));
+            columns[place].new = free;
+        }
+    }
+    let has_replaced_rows = lineage.written.has_deletions && lineage.written.has_insertions;
+    for (pair, name) in columns.iter_mut().zip(&lineage.columns) {
+        if let Some((new, place)) = new.zip(pair.new)
+            && (pair.is_replaced || has_replaced_rows)
+        {
+            let new_name = &new.columns[place].name;
+            // If the table is replaced several times, any of the copies may leave the column out.
+            let earlier = replacements.iter().filter(|table| table.is_dropped && table.is_filled);
+            let counts = earlier.map(|table| table.assigned_count(&name.last).max(table.assigned_count(new_name)));
+            pair.assigned_count = counts.chain([history.assigned_count(&new.name, new_name)]).min();
+        }
+    }
+    columns
+}
+
 impl<'a> Succession<'a> {
-    pub(super) fn new(lineage: &'a TableLineage, old: Table<'a>, new: Option<&'a Table<'a>>) -> Self {
-        let place_of = |name: &str| new.and_then(|new| new.column(name));
-        let mut columns = Vec::new();
-        for (place, name) in lineage.columns.iter().enumerate() {
-            let new = if name.is_dropped { None } else { place_of(&name.last) };
-            columns.push(ColumnPair { old: place, new, is_replaced: name.is_dropped || lineage.name.is_dropped });
-        }
-        // A column that is gone is succeeded by one with its name, unless another column was given that name.
-        for (place, name) in lineage.columns.iter().enumerate() {
-            if columns[place].new.is_none() {
-                let mut namesakes = [&name.original, &name.last].into_iter().filter_map(|name| place_of(name));
-                let free = namesakes.find(|new| columns.iter().all(|pair| pair.new != Some(*new)));
-                columns[place].new = free;
-            }
-        }
-        Self { lineage, old, new, columns }
+    pub(super) fn new(
+        lineage: &'a TableLineage,
+        history: &History,
+        old: Table<'a>,
+        new: Option<&'a Table<'a>>,
+    ) -> Self {
+        Self { lineage, old, new, columns: pair_columns(lineage, history, new) }
     }
 
     /// Whether this column of the new table succeeds none of the old one.

@@ -14,7 +14,7 @@ use crate::trial::{
 /// Maximum number of columns that a SELECT returns.
 const COLUMNS_MAX: usize = 2_000;
 
-const PRIMARY_KEY: &str = "SELECT name FROM pragma_table_info(?1) WHERE pk ORDER BY pk -- _telegraft_";
+pub(super) const PRIMARY_KEY: &str = "SELECT name FROM pragma_table_info(?1) WHERE pk ORDER BY pk -- _telegraft_";
 
 /// The columns of the first unique index that has all rows, and only columns that are NOT NULL.
 const UNIQUE_KEY: &str = "SELECT name FROM pragma_index_info((

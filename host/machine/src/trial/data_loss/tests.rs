@@ -171,6 +171,128 @@ fn a_dropped_column_that_has_only_its_default_is_no_loss() {
 }
 
 #[test]
+fn a_column_that_has_further_values_is_no_copy_of_a_dropped_one() {
+    let drop = "ALTER TABLE t DROP COLUMN deleted_at";
+    let deleted_at = "iif(i % 5, NULL, 1000 + i)";
+    assert_findings(
+        &table("updated_at, deleted_at", &format!("1000 + i, {deleted_at}")),
+        &[
+            (drop, "loses 60 t.deleted_at"),
+            (&replace("id INTEGER PRIMARY KEY, updated_at", "SELECT id, updated_at FROM t"), "loses 60 t.deleted_at"),
+            ("CREATE TABLE u AS SELECT id, updated_at FROM t; DROP TABLE t", "loses 60 t.deleted_at"),
+            (&format!("ALTER TABLE t ADD COLUMN at; UPDATE t SET at = coalesce(deleted_at, id); {drop}"), ""),
+        ],
+    );
+    assert_findings(&table("copy, deleted_at", &format!("coalesce({deleted_at}, 0), {deleted_at}")), &[(drop, "")]);
+    assert_findings(&table("constant, deleted_at", "7, iif(i % 5, NULL, 7)"), &[(drop, "loses 60 t.deleted_at")]);
+}
+
+#[test]
+fn an_added_column_is_a_copy_only_if_a_statement_fills_it() {
+    let add = "ALTER TABLE t ADD COLUMN active DEFAULT 1";
+    let drop = "ALTER TABLE t DROP COLUMN is_admin";
+    let ids_only = replace("id INTEGER PRIMARY KEY", "SELECT id FROM t");
+    assert_findings(
+        &table("is_admin", "iif(i < 4, 1, NULL)"),
+        &[
+            (&format!("{drop}; {add}"), "loses 3 t.is_admin"),
+            (&format!("{add}; UPDATE t SET is_admin = NULL"), "erases 3 t.is_admin; changes 3 t.is_admin"),
+            (&format!("{ids_only}; {add}"), "loses 3 t.is_admin"),
+            (&format!("{add}; UPDATE t SET active = is_admin; {drop}"), ""),
+            (&replace("id INTEGER PRIMARY KEY, admin DEFAULT 1", "SELECT * FROM t"), ""),
+        ],
+    );
+    let drop = "ALTER TABLE t DROP COLUMN unread";
+    let add = "ALTER TABLE t ADD COLUMN starred DEFAULT 0";
+    assert_findings(
+        &table("unread DEFAULT 1", "i > 270"),
+        &[
+            (&format!("{drop}; {add}"), "loses 300 t.unread"),
+            (&format!("{add}; UPDATE t SET starred = 0; {drop}"), "loses 30 t.unread"),
+        ],
+    );
+}
+
+#[test]
+fn keys_that_are_mixed_with_others_are_no_copy() {
+    let setup = "CREATE TABLE members (team, user, PRIMARY KEY (team, user));
+        INSERT INTO members SELECT i % 3, i FROM n;
+        CREATE TABLE admins (team, user, PRIMARY KEY (team, user));
+        INSERT INTO admins SELECT * FROM members WHERE user < 5";
+    let merge = |role: &str| {
+        format!(
+            "CREATE TABLE roles (team, user, role, PRIMARY KEY (team, user));
+             INSERT INTO roles SELECT *, {role} FROM members; DROP TABLE members; DROP TABLE admins"
+        )
+    };
+    assert_findings(
+        setup,
+        &[
+            (&merge("'member'"), "loses 4 admins"),
+            (&merge("iif(user < 5, 'admin', 'member')"), ""),
+            ("CREATE TABLE backup AS SELECT * FROM members; DELETE FROM members WHERE user > 100", ""),
+        ],
+    );
+}
+
+#[test]
+fn a_column_that_a_copy_leaves_to_its_default_is_erased() {
+    let columns = "token NOT NULL DEFAULT (hex(randomblob(8))), name";
+    let with_id = format!("id INTEGER PRIMARY KEY, {columns}");
+    let left_out = replace(&with_id, "(id, name) SELECT id, name FROM t");
+    let converted = replace(&with_id, "(id, token) SELECT id, upper(token) FROM t");
+    let erased = "erases 300 t.token; changes 300 t.token";
+    assert_findings(
+        &table(columns, "'secret' || i, NULL"),
+        &[
+            (&left_out, erased),
+            (&format!("{left_out}; INSERT INTO t VALUES (301, 'new', NULL)"), erased),
+            (&format!("{left_out}; {}", replace(&with_id, "SELECT * FROM t")), erased),
+            ("REPLACE INTO t (id, name) SELECT id, name FROM t", erased),
+            (&format!("{converted}; INSERT INTO t (id) VALUES (301)"), "changes 300 t.token"),
+        ],
+    );
+}
+
+#[test]
+fn a_conversion_of_uniform_values_is_no_reset() {
+    let to_seconds = replace("id INTEGER PRIMARY KEY, at DEFAULT (unixepoch())", "SELECT id, unixepoch(at) FROM t");
+    let times = table("at DEFAULT CURRENT_TIMESTAMP", "'2020-01-01 10:00:00'");
+    assert_findings(&times, &[(&to_seconds, "changes 300 t.at")]);
+    let to_numbers = replace("id INTEGER PRIMARY KEY, state DEFAULT 0", "SELECT id, state <> 'open' FROM t");
+    assert_findings(&table("state DEFAULT 'open'", "'open'"), &[(&to_numbers, "changes 300 t.state")]);
+}
+
+#[test]
+fn a_column_that_is_overwritten_with_another_is_erased() {
+    let erased = "erases 300 t.email; changes 300 t.email";
+    assert_findings(
+        &table("phone, email", "'555-' || i, i || '@example.com'"),
+        &[
+            (&replace("id INTEGER PRIMARY KEY, phone, email", "SELECT id, phone, phone FROM t"), erased),
+            ("UPDATE t SET email = phone", erased),
+            ("ALTER TABLE t ADD COLUMN old; UPDATE t SET old = email, email = phone", "changes 300 t.email"),
+        ],
+    );
+}
+
+#[test]
+fn a_replaced_table_is_followed_through_later_renames() {
+    let converted = replace("id INTEGER PRIMARY KEY, phone UNIQUE", "SELECT id, '+1-' || phone FROM t");
+    let rename = "ALTER TABLE t RENAME COLUMN phone TO tel";
+    let again = replace("id INTEGER PRIMARY KEY, tel UNIQUE", "SELECT * FROM t");
+    let changed = "changes 300 t.phone";
+    assert_findings(
+        &table("phone UNIQUE", "'555-' || i"),
+        &[
+            (&format!("{converted}; {rename}"), changed),
+            (&format!("{converted}; ALTER TABLE t RENAME TO u"), changed),
+            (&format!("{converted}; {rename}; {again}; ALTER TABLE t RENAME TO u"), changed),
+        ],
+    );
+}
+
+#[test]
 fn truth_values_may_become_numbers() {
     let convert = |default| {
         replace(&format!("id INTEGER PRIMARY KEY, paid DEFAULT {default}"), "SELECT id, paid = 'true' FROM t")
@@ -337,6 +459,50 @@ fn unique_indexes_and_triggers_must_not_go_silently_with_a_replaced_table() {
     );
     let text_index = "CREATE TEXT INDEX by_code ON t (code)";
     assert_findings(&format!("{INVOICES}; {text_index}"), &[(&format!("{replaced}; {text_index}"), "")]);
+}
+
+#[test]
+fn attachments_are_missed_in_whichever_table_takes_the_place_of_theirs() {
+    let index = "CREATE UNIQUE INDEX IF NOT EXISTS codes ON t (code)";
+    let trigger = "CREATE TRIGGER IF NOT EXISTS audit AFTER DELETE ON t BEGIN SELECT 1; END";
+    let replaced = replace(INVOICE_COLUMNS, "SELECT * FROM t");
+    let bare_columns = "id INTEGER PRIMARY KEY, code";
+    let all_lost = "loses 10 t.AUTOINCREMENT; loses 1 t.codes; loses 1 t.audit";
+    let set_aside =
+        format!("ALTER TABLE t RENAME TO old; CREATE TABLE t ({INVOICE_COLUMNS}); INSERT INTO t SELECT * FROM old");
+    let drops = "DROP INDEX codes; DROP TRIGGER IF EXISTS main.\"AUDIT\"";
+    assert_findings(
+        &format!("{INVOICES}; {index}; {trigger}"),
+        &[
+            (&format!("{}; ALTER TABLE t RENAME TO u", replace(bare_columns, "SELECT * FROM t")), all_lost),
+            (&format!("CREATE TABLE u ({bare_columns}); INSERT INTO u SELECT * FROM t; DROP TABLE t"), all_lost),
+            ("CREATE TABLE archive AS SELECT * FROM t; DROP TABLE t", ""),
+            (&format!("{replaced}; {index}; {trigger}; ALTER TABLE t RENAME TO u"), ""),
+            (&format!("{replaced}; {index}; {trigger}; {drops}"), ""),
+            (&format!("{drops}; {index}; {replaced}"), "loses 1 t.codes"),
+            (&format!("{set_aside}; {index}; {trigger}"), "loses 1 t.codes; loses 1 t.audit"),
+            (&format!("{set_aside}; {drops}; {index}; {trigger}"), ""),
+        ],
+    );
+}
+
+#[test]
+fn a_constraint_is_lost_unless_another_implies_it_or_its_column_is_dropped() {
+    let copy = |columns: &str| replace(&format!("id INTEGER PRIMARY KEY, {columns}"), "SELECT * FROM t");
+    assert_findings(
+        &table("email UNIQUE, a, b, UNIQUE (a, b)", "i || '@example.com', i, NULL"),
+        &[
+            (&copy("email, a, b, UNIQUE (b, a)"), "loses 1 t.UNIQUE_email"),
+            (&copy("email, a, b, UNIQUE (email, a), UNIQUE (a, b)"), "loses 1 t.UNIQUE_email"),
+            (&copy("email COLLATE NOCASE UNIQUE, a UNIQUE, b"), ""),
+            (&format!("{}; CREATE UNIQUE INDEX emails ON t (email)", copy("email, a UNIQUE, b")), ""),
+            (&replace("id INTEGER PRIMARY KEY, email UNIQUE, a", "SELECT id, email, a FROM t"), ""),
+            (
+                "CREATE TABLE x AS SELECT * FROM t; DROP TABLE t; ALTER TABLE x RENAME TO t",
+                "loses 1 t.UNIQUE_email; loses 1 t.UNIQUE_a_b; loses 1 t.PRIMARY_KEY",
+            ),
+        ],
+    );
 }
 
 /// The rows of a table with the columns `a` and `b`, by their keys. The value 0 stands for NULL.
