@@ -534,10 +534,7 @@ fn a_quoted_header_alone_does_not_make_a_file_an_export() {
 
 #[test]
 fn a_text_keeps_its_line_ends() {
-    let cases = [
-        ("v,w\r\n\"a\r\nb\",\"a\nb\rc\"\r\n", "<a\r\nb> <a\nb\rc>"),
-        ("v\tw\r\"a\rb\"\tc\r", "<a\rb> <c>"),
-    ];
+    let cases = [("v,w\r\n\"a\r\nb\",\"a\nb\rc\"\r\n", "<a\r\nb> <a\nb\rc>"), ("v\tw\r\"a\rb\"\tc\r", "<a\rb> <c>")];
     check(Format::Csv, "v TEXT, w TEXT", &Options::default(), &cases);
 }
 

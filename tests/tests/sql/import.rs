@@ -178,7 +178,8 @@ async fn a_module_takes_the_schema(host: &HostClient, folder: &Path) -> Result<(
     ensure!(value(host, "new", "SELECT v || (SELECT count(*) FROM more) FROM t").await? == "x0");
 
     fs::write(folder.join("lossy.wasm"), Probe { schema: 2, init: "DROP TABLE IF EXISTS t", ..PROBE }.build()?)?;
-    let lossy = async |rest: &str| import(&format!("--module lossy.wasm --schema-version 1 --machine lossy {rest}")).await;
+    let lossy =
+        async |rest: &str| import(&format!("--module lossy.wasm --schema-version 1 --machine lossy {rest}")).await;
     has(&lossy("").await?, 1, &["1 row of t", "--allow-data-loss t"])?;
     has(&lossy("--allow-data-loss t").await?, 0, &["created the machine lossy"])?;
 
@@ -188,7 +189,11 @@ async fn a_module_takes_the_schema(host: &HostClient, folder: &Path) -> Result<(
         has(&shell(host, folder, &format!("telegraft {line}")).await?, 1, &["1 row of t", "--allow-data-loss t"])?;
     }
     ensure!(value(host, "bare/1", "SELECT v FROM t").await? == "x");
-    has(&shell(host, folder, "telegraft module activate lossy.wasm --machine bare/1 --allow-data-loss t").await?, 0, &[])?;
+    has(
+        &shell(host, folder, "telegraft module activate lossy.wasm --machine bare/1 --allow-data-loss t").await?,
+        0,
+        &[],
+    )?;
     Ok(())
 }
 

@@ -93,7 +93,7 @@ pub fn dry_run_on_empty(
         value_changes: Vec::new(),
         pending_work: None,
         lacks_active_migration: false,
-predecessor: None,
+        predecessor: None,
     })
 }
 
@@ -115,7 +115,13 @@ impl Trial<'_> {
         let predecessor = self.predecessor(&module, active)?;
         let edit = self.find_edited_migration(&module, &prepared, &predecessor, &self.recorded_migrations(name)?)?;
         let lacks_active_migration = self.lacks_active_migration(candidate, &tried.inspection)?;
-        Ok(DryRun { edited: edit.migration, edited_parameters: edit.parameters, lacks_active_migration, predecessor: Some(Predecessor::new(&predecessor)), ..tried })
+        Ok(DryRun {
+            edited: edit.migration,
+            edited_parameters: edit.parameters,
+            lacks_active_migration,
+            predecessor: Some(Predecessor::new(&predecessor)),
+            ..tried
+        })
     }
 
     /// Like [`Trial::dry_run`], but does not compare the module's migrations with those that have run.
@@ -157,7 +163,7 @@ impl Trial<'_> {
             value_changes,
             pending_work,
             lacks_active_migration: false,
-predecessor: None,
+            predecessor: None,
         })
     }
 

@@ -307,9 +307,8 @@ impl<R: Read> CsvReader<R> {
             return Err(bad.at(record.last_line, Some(count + 1), self.name_at(count)));
         }
         // Concatenated files repeat their header, with its byte order mark if it has one.
-        let is_name = |text: &str, name: &str| {
-            text.trim_start_matches('\u{feff}').trim() == name.trim_start_matches('\u{feff}')
-        };
+        let is_name =
+            |text: &str, name: &str| text.trim_start_matches('\u{feff}').trim() == name.trim_start_matches('\u{feff}');
         let is_header = || record.fields().zip(names).all(|(field, (name, _))| is_name(field.text, name));
         let may_be_header = record.has_bom || (self.column_readers.len() > 1 && self.quoted != QuotedFields::Texts);
         if may_be_header && is_header() {

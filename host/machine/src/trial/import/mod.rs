@@ -230,7 +230,11 @@ impl SqliteImport<'_> {
     }
 }
 
-fn activate(machine: &mut SqliteMachine, candidate: &Candidate, inspection: &Inspection) -> Result<Activation, ImportError> {
+fn activate(
+    machine: &mut SqliteMachine,
+    candidate: &Candidate,
+    inspection: &Inspection,
+) -> Result<Activation, ImportError> {
     let mut activation = candidate::activate(machine, candidate, inspection, candidate.time_us, None)?;
     activation.refused.take().map_or(Ok(activation), |refused| Err(ImportError::Activation(refused)))
 }

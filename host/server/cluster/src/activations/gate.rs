@@ -148,7 +148,12 @@ fn compare_services(report: &mut DryRunReport, predecessor: &Predecessor, servic
 }
 
 /// Adds to the report of a dry run what the gate finds besides the copy, and its verdict.
-pub fn complete_dry_run(report: &mut DryRunReport, predecessor: Option<&Predecessor>, returns: bool, allowed: &[String]) {
+pub fn complete_dry_run(
+    report: &mut DryRunReport,
+    predecessor: Option<&Predecessor>,
+    returns: bool,
+    allowed: &[String],
+) {
     let lacks_migration = report.edited_migration.as_ref().is_some_and(|edit| edit.kind() == Kind::Missing);
     if lacks_migration && report.refused.is_empty() {
         report.refused = describe_edited_migration(report).unwrap_or_default();

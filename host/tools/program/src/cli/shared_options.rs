@@ -230,7 +230,9 @@ pub fn check(program: &Command, matches: &ArgMatches) -> Result<Scope, Failure> 
 pub fn check_single_machine(words: impl Iterator<Item = OsString>) -> Result<(), Failure> {
     let is_machine = |word: &OsString| word.to_string_lossy().split('=').next() == Some("--machine");
     if words.take_while(|word| word != "--").filter(is_machine).count() > 1 {
-        return Err(Failure::usage("--machine is given several times, so nothing was done\n  what to do: give it once"));
+        return Err(Failure::usage(
+            "--machine is given several times, so nothing was done\n  what to do: give it once",
+        ));
     }
     Ok(())
 }
