@@ -267,7 +267,7 @@ impl<'a> MigrationComparison<'a> {
             }
         }
         // What an existing machine runs after the active module's migrations.
-        let (machine_database, mut rest) = match database {
+        let (machine_database, rest) = match database {
             Some(database) if was.has_succeeded && schema > applied => {
                 self.trace_init(database, candidate, Some(applied))?
             }
