@@ -523,13 +523,14 @@ fn a_renamed_name_must_be_in_the_file() {
 fn a_quoted_header_alone_does_not_make_a_file_an_export() {
     let cases = [
         ("\"a\",\"b\"\nChris,Null\nAnn,NULL\nBo,x'41'\n", "<Chris> <Null> | <Ann> <NULL> | <Bo> <x'41'>"),
-        ("\"a\",\"b\"\n\"Chris\",null\n", "<Chris> <null>"),
+        ("\"a\",\"b\"\n\"Chris\",null\n", "null is ambiguous…--null null"),
+        ("\"a\",\"b\"\n\"Ann\",2024-01-01\nNULL,2024-01-02\n", "NULL is ambiguous…--null NULL"),
         ("\"a\",\"b\"\n\"Chris\",\\N\n", "is ambiguous…--null"),
         ("\"a\",\"b\"\nNULL,\n\"Bo\",x'41'\n", "NULL NULL | <Bo> [65]"),
     ];
     check(Format::Csv, "a TEXT, b TEXT", &Options::default(), &cases);
     let late = format!("\"a\"\n{}Null\n", "\"x\"\n".repeat(1_000));
-    check(Format::Csv, "a TEXT", &Options::default(), &[(&late, "<x> | <Null>…")]);
+    check(Format::Csv, "a TEXT", &Options::default(), &[(&late, "Null is ambiguous…")]);
 }
 
 #[test]
@@ -564,9 +565,10 @@ fn a_byte_order_mark_in_a_row_is_a_character_unless_a_header_follows() {
 #[test]
 fn a_text_loses_only_the_padding_of_its_header() {
     let cases = [
-        ("u, v\n a,   indented\nb,c\n", "< a> <  indented> | <b> <c>"),
-        ("u,   v, w\na,   b,  c\n", "<a> <b> < c>"),
-        ("\"u\", \"v\"\n\"a\",   \" b\"\n\"c\",  d\n", "<a> < b> | <c> < d>"),
+        ("u, v\n a, b\nb,c\n", "< a> <b> | <b> <c>"),
+        ("u,   v, w\na,   b, c\n", "<a> <b> <c>"),
+        ("\"u\", \"v\"\n\"a\",   \" b\"\n", "<a> < b>"),
+        ("u, v\na,   indented\n", "spaces are ambiguous…quotes around"),
     ];
     check(Format::Csv, "u TEXT, v TEXT, w TEXT", &Options::default(), &cases);
 }

@@ -48,6 +48,8 @@ pub(super) struct CsvReader<R> {
     /// The readers of the filled columns, each with the index of its field.
     column_readers: Vec<(usize, ColumnReader)>,
     quoted: QuotedFields,
+    /// Whether the header and one of the first texts have quotes, although that text needs none.
+    quotes_some_texts: bool,
     options: Options,
     /// Whether one of the first values is `\N`, as in a file with escapes.
     has_null_mark: bool,
@@ -88,6 +90,7 @@ impl<R: Read> CsvReader<R> {
             header,
             column_readers: cells,
             quoted: QuotedFields::Needed,
+            quotes_some_texts: false,
             options,
             has_null_mark: false,
             empty_rows: 0,
@@ -125,6 +128,10 @@ impl<R: Read> CsvReader<R> {
         } else {
             QuotedFields::Needed
         };
+        let needs_quotes = |text: &str| text.contains([self.header.dialect.delimiter, '"', '\n', '\r']);
+        let has_needless_quotes =
+            |record: &Record| self.text_fields(record).any(|(_, field)| field.is_quoted && !needs_quotes(field.text));
+        self.quotes_some_texts = self.header.is_quoted && records.iter().any(has_needless_quotes);
         for record in records.iter().filter(|record| record.error.is_none()) {
             for (index, cells) in &mut self.column_readers {
                 if let Some(field) = record.field(*index) {
@@ -206,6 +213,19 @@ impl<R: Read> CsvReader<R> {
             let value = cells.read(to_cell(record, *index, field, &self.header, self.quoted));
             let locate = |bad: Box<BadInput>| bad.at(field.line, Some(*index + 1), Some(&cells.column.name));
             let value = value.map_err(locate)?;
+            let is_bare_text = !field.is_quoted && !self.options.is_exact && matches!(value, Some(Value::Text(_)));
+            if is_bare_text && self.quotes_some_texts && field.text.eq_ignore_ascii_case("NULL") {
+                return Err(locate(BadInput::new(
+                    format!("{} is ambiguous among texts in quotes: it may be a text, or mean NULL", field.text),
+                    format!("read it as NULL with --null {}, or keep the text with --exact", field.text),
+                )));
+            }
+            if is_bare_text && self.header.dialect.skips_spaces && *index > 0 && field.text.starts_with(' ') {
+                return Err(locate(BadInput::new(
+                    "the first spaces are ambiguous: they may be a part of the text, or align the column",
+                    "remove them, or keep them with quotes around the text",
+                )));
+            }
             let loses_empty_text = quotes_all
                 && field.is_quoted
                 && field.text.is_empty()

@@ -158,7 +158,8 @@ impl ImportReporter<'_> {
         let when = format_time(self.before.time_us);
         Failure::refused(format!(
             "{} is empty, although the import {:?} has put {rows} into it until {when}, so nothing was imported now\n  \
-             what to do: to import all rows of this file again, give it a new --id NAME",
+             what to do: to import all rows of this file again, give it a new --id NAME. If a trigger or the module \
+             has moved the earlier rows elsewhere, first remove them from the file",
             self.table, self.id
         ))
     }
