@@ -38,7 +38,8 @@ impl MachineReader {
             if sessions::has_answer(conn, oldest_remembered, &request)? {
                 return Ok(EarlierAttempt::Remembered);
             }
-            let is_late = first_attempts::may_be_forgotten(conn, oldest_remembered, first_attempt_ms)?
+            let is_late = (1..next.index).contains(&command.expires_index)
+                || first_attempts::may_be_forgotten(conn, oldest_remembered, first_attempt_ms)?
                 || clients::forgotten_request(conn, next, session_entries, &request, first_attempt_ms)?.is_some();
             Ok(if is_late { EarlierAttempt::MayBeForgotten } else { EarlierAttempt::NotSeen })
         })
