@@ -23,7 +23,8 @@ use crate::{
 /// The result of [`Trial::compare_code`].
 pub struct CodeComparison {
     /// The first migration that has run, and that the module has changed or lacks, or that a return would wrongly undo.
-    pub edit: Option<EditedMigration>,
+    /// The services can be compared even if the migrations cannot.
+    pub edit: Result<Option<EditedMigration>, TrialError>,
     /// The module's service.
     pub service: Arc<Service>,
     /// The module whose clients it must keep serving.
@@ -116,7 +117,7 @@ impl Trial<'_> {
         let edit = cache.get_or_find(check, |check| -> Result<Option<EditedMigration>, TrialError> {
             let edit = self.find_edited_migration(&compared, &prepared, &predecessor, &check.recorded)?;
             Ok(edit.migration.or(edit.parameters))
-        })?;
+        });
         Ok(Some(CodeComparison { edit, service, predecessor: Predecessor::new(&predecessor) }))
     }
 

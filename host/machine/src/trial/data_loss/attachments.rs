@@ -22,14 +22,14 @@ const BINARY: &str = "binary";
 
 const TRIGGERS: &str = "SELECT name FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE ORDER BY name -- _telegraft_";
 
-/// The table that does the job of an old one after the migration. `has_lost_rows` says whether rows of the old one
+/// The tables that may do the job of an old one after the migration. `has_lost_rows` says whether rows of the old one
 /// have no copy.
-pub(super) fn find_heir<'a>(
+pub(super) fn find_heirs<'a>(
     succession: &Succession<'a>,
     history: &History,
     receivers: &[Receiver<'a>],
     has_lost_rows: bool,
-) -> Option<&'a Table<'a>> {
+) -> Vec<&'a Table<'a>> {
     let Succession { lineage, old, .. } = succession;
     let new_tables = receivers.iter().filter(|receiver| receiver.is_new).map(|receiver| receiver.table);
     let mut similar_tables = new_tables.filter(|new| {
@@ -37,15 +37,17 @@ pub(super) fn find_heir<'a>(
         2 * shared_count > old.columns.len()
     });
     match succession.new {
-        Some(new) if lineage.name.is_dropped => Some(new),
-        Some(kept) => similar_tables.find(|new| new.name.eq_ignore_ascii_case(&lineage.name.original)).or(Some(kept)),
-        None if has_lost_rows => None,
+        Some(new) if lineage.name.is_dropped => vec![new],
+        Some(kept) => {
+            vec![similar_tables.find(|new| new.name.eq_ignore_ascii_case(&lineage.name.original)).unwrap_or(kept)]
+        }
+        None if has_lost_rows => Vec::new(),
         // CREATE TABLE … AS SELECT under another name makes an archive, which needs no constraints.
-        None => similar_tables.find(|new| history.table(&new.name).is_some_and(|table| table.is_filled)),
+        None => similar_tables.filter(|new| history.table(&new.name).is_some_and(|table| table.is_filled)).collect(),
     }
 }
 
-/// The losses of a table from before the migration, whose [heir](find_heir) is the table `new`.
+/// The losses of a table from before the migration, whose [heir](find_heirs) is the table `new`.
 pub(super) fn find_losses(
     succession: &Succession<'_>,
     history: &History,

@@ -206,7 +206,6 @@ struct ColumnChanges {
     has_blanked_values: bool,
     /// The new values in the rows in which the column has changed its meaning, other than blank ones.
     replacements: Variety,
-    replacement_count: u64,
 }
 
 impl ColumnChanges {
@@ -223,7 +222,6 @@ impl ColumnChanges {
             changed: Tally::default(),
             has_blanked_values: false,
             replacements: Variety::None,
-            replacement_count: 0,
         }
     }
 
@@ -235,14 +233,13 @@ impl ColumnChanges {
             self.has_blanked_values = true;
         } else {
             self.replacements.include(new);
-            self.replacement_count += 1;
         }
     }
 
     /// Whether the replacements owe nothing to the old values, as opposed to a conversion.
     fn is_overwritten(&self) -> bool {
         // What no statement has assigned is the default, even if that is random.
-        let is_left_out = self.pair.assigned_count.is_some_and(|assigned| assigned < self.replacement_count);
+        let is_left_out = self.pair.assigned_count.is_some_and(|assigned| assigned < self.changed.count);
         let is_unrelated = match self.replacements {
             Variety::None => false,
             // Values that are converted may hit the default too, but then others become something else.

@@ -168,7 +168,6 @@ impl Search<'_> {
         if !has_copies {
             return Ok(());
         }
-        let has_values = |row: &ListedRow| !row.values.iter().copied().all(digest::is_blank);
         let mut remaining = missing.empty_copy()?;
         missing.pair_with(&target_rows, self.by, |row, counterpart| {
             let Some(counterpart) = counterpart else { return remaining.push(&row) };
@@ -197,6 +196,11 @@ impl Search<'_> {
         missing: &RowList<'_>,
         target_rows: &RowList<'_>,
     ) -> rusqlite::Result<bool> {
+        let mut has_bare_rows = false;
+        missing.for_each(|row| has_bare_rows |= !has_values(&row))?;
+        if !has_bare_rows {
+            return Ok(false);
+        }
         let (found_count, further_count) = count_pairs(target_rows, missing)?;
         if found_count == 0 {
             return Ok(false);
@@ -250,6 +254,10 @@ impl Search<'_> {
         }
         Ok(copies)
     }
+}
+
+fn has_values(row: &ListedRow) -> bool {
+    !row.values.iter().copied().all(digest::is_blank)
 }
 
 /// How many of the `rows` have a counterpart with their key among the `others`, and how many have none.

@@ -102,9 +102,11 @@ fn compare<'a>(
         }
         let has_lost_rows =
             findings.losses.iter().any(|loss| loss.table == succession.old.name && loss.column.is_empty());
-        if let Some(heir) = attachments::find_heir(succession, &history, &receivers, has_lost_rows) {
-            findings.losses.extend(attachments::find_losses(succession, &history, heir)?);
-        }
+        let heirs = attachments::find_heirs(succession, &history, &receivers, has_lost_rows);
+        let losses = heirs.into_iter().map(|heir| attachments::find_losses(succession, &history, heir));
+        // Of several tables that look alike, the closest one is taken for the heir.
+        let closest = losses.collect::<rusqlite::Result<Vec<_>>>()?.into_iter().min_by_key(Vec::len);
+        findings.losses.extend(closest.unwrap_or_default());
     }
     Ok(findings)
 }

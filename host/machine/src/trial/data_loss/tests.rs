@@ -255,6 +255,27 @@ fn a_column_that_a_copy_leaves_to_its_default_is_erased() {
 }
 
 #[test]
+fn a_few_new_rows_do_not_hide_that_a_copy_leaves_a_column_out() {
+    let left_out = replace("id INTEGER PRIMARY KEY, is_admin NOT NULL DEFAULT 0", "(id) SELECT id FROM t");
+    let migration = format!("{left_out}; INSERT INTO t SELECT 300 + i, 1 FROM n WHERE i < 4");
+    assert_findings(
+        &table("is_admin", "iif(i < 4, 1, NULL)"),
+        &[(&migration, "erases 3 t.is_admin; changes 300 t.is_admin")],
+    );
+}
+
+#[test]
+fn tables_that_look_alike_may_move_together() {
+    let setup =
+        "CREATE TABLE tags (id INTEGER PRIMARY KEY, name UNIQUE); INSERT INTO tags SELECT i, 'tag ' || i FROM n;
+        CREATE TABLE folders (id INTEGER PRIMARY KEY, name); INSERT INTO folders SELECT i, 'folder ' || i FROM n";
+    let migration = "CREATE TABLE labels (id INTEGER PRIMARY KEY, name UNIQUE); INSERT INTO labels SELECT * FROM tags;
+        CREATE TABLE directories (id INTEGER PRIMARY KEY, name); INSERT INTO directories SELECT * FROM folders;
+        DROP TABLE tags; DROP TABLE folders";
+    assert_findings(setup, &[(migration, "")]);
+}
+
+#[test]
 fn a_conversion_of_uniform_values_is_no_reset() {
     let to_seconds = replace("id INTEGER PRIMARY KEY, at DEFAULT (unixepoch())", "SELECT id, unixepoch(at) FROM t");
     let times = table("at DEFAULT CURRENT_TIMESTAMP", "'2020-01-01 10:00:00'");

@@ -7,6 +7,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use telegraft_directory::ClusterFeature;
 use telegraft_machine::{
     ModuleRecord,
     trial::{Candidate, Predecessor, has_named_migrations, would_migrate},
@@ -24,7 +25,10 @@ use tokio::task::block_in_place;
 use tonic::Code;
 
 use super::breaking::breaking_changes;
-use crate::{machines::resolved::ResolvedMachine, modules::trials::candidate};
+use crate::{
+    machines::resolved::ResolvedMachine,
+    modules::trials::{candidate, refusal_for},
+};
 
 /// How long a change waits at most for the host's other trials and backups.
 const SLOT_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -72,7 +76,7 @@ impl ResolvedMachine {
         report.pending_work = read_blocking(|| self.reader.pending_work_for(&module.name))?;
 
         if let Some(code) = unless_not_tried(self.trials.compare_code(module, returns).await, change)?.flatten() {
-            report.edited_migration = code.edit;
+            report.edited_migration = unless_not_tried(code.edit.map_err(refusal_for), change)?.flatten();
             compare_services(&mut report, &code.predecessor, &code.service.bytes, returns);
         }
 
@@ -87,6 +91,13 @@ impl ResolvedMachine {
                 report.data_losses = tried.data_losses;
                 clearance.rejection = tried.activation.refused;
                 clearance.has_failed_trial = clearance.rejection.is_some() && !is_allowed(allowed_losses, NOT_TRIED);
+                // Hosts of 0.6.0 cannot be told to reject the entry.
+                if clearance.has_failed_trial
+                    && !self.host.directory.current().supports(ClusterFeature::FailedTrials)
+                    && let Some(rejection) = clearance.rejection
+                {
+                    return Err(Refusal::new(Cause::PreconditionFailed, rejection.message()));
+                }
             }
         }
 

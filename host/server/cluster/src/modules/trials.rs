@@ -520,7 +520,7 @@ fn panicked(error: JoinError) -> Refusal {
 
 /// The refusal that a client gets for a failed trial. Its cause tells a bad module from a trial that this host's data
 /// does not allow, and from a failure of the host.
-fn refusal_for(error: TrialError) -> Refusal {
+pub(crate) fn refusal_for(error: TrialError) -> Refusal {
     match error {
         TrialError::Module(bad) => Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad),
         TrialError::NoModule => Refusal::new(Cause::NoModule, error.to_string()),
