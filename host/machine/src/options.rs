@@ -187,6 +187,6 @@ mod tests {
     fn the_engine_s_name_has_all_of_its_parts() {
         let sqlite = rusqlite::version();
         let processor = telegraft_wasm::PROCESSOR;
-        assert_eq!(engine_name(), format!("wasmtime 52.0.1, sqlite {sqlite}, {processor}, settings 23"));
+        assert_eq!(engine_name(), format!("wasmtime 52.0.1, sqlite {sqlite}, {processor}, settings 24"));
     }
 }

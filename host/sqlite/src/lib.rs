@@ -155,7 +155,7 @@ pub use watched::WatchedFile;
 pub use written_rows::WrittenRows;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 11;
+pub const SETTINGS: u32 = 12;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]
