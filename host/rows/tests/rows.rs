@@ -509,7 +509,8 @@ fn no_row_is_left_out_as_a_title() {
 #[test]
 fn a_renamed_name_must_be_in_the_file() {
     let without = |name: &str| Options { renames: vec![(name.to_owned(), String::new())], ..Options::default() };
-    let (right, wrong) = (without("U"), without("uu"));
+    let right = without("U");
+    let wrong = without("uu");
     let csv = "id,u\n1,stale\n";
     check(Format::Csv, "id INTEGER, u TEXT", &right, &[(csv, "1")]);
     check(Format::Csv, "id INTEGER, u TEXT", &wrong, &[(csv, "line 1: --column names \"uu\"…not in the header")]);

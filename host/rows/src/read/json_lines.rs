@@ -138,7 +138,7 @@ impl Options {
             has_object = true;
             absent.retain(|name| !members.iter().any(|(key, _)| names::are_alike(name, key)));
         }
-        Ok(absent.first().copied().filter(|_| has_object))
+        Ok(if has_object { absent.first().copied() } else { None })
     }
 }
 

@@ -213,7 +213,7 @@ impl ColumnChanges {
         let old_default = comparison.old.table.columns[pair.old].default.as_deref();
         let new_column = comparison.new.as_ref().zip(pair.new).map(|(new, place)| &new.table.columns[place]);
         let new_default = new_column.and_then(|column| column.default.as_deref());
-        let kept_default = new_default.filter(|_| new_default == old_default);
+        let kept_default = new_default.filter(|new| Some(*new) == old_default);
         Self {
             pair,
             has_default: new_default.is_some(),
