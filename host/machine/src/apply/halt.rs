@@ -9,11 +9,10 @@ use telegraft_proto::internal::{Activate, Command, Rollback, caller::Kind, comma
 use telegraft_raft::Index;
 use telegraft_sqlite::{Image as _, REBUILD_ADVICE};
 
-use super::entry::session_request;
 use crate::{
     core::{Core, Halt, batch::MemoryState},
     modules::{catalog, rollback::RollbackTarget},
-    state::{active::engine_mismatch, keeper::SPACE_MARGIN_BYTES},
+    state::{active::engine_mismatch, keeper::SPACE_MARGIN_BYTES, session_request::session_request},
 };
 
 impl Core {

@@ -12,17 +12,14 @@ use telegraft_raft::{Entry, Index, Snapshot};
 use telegraft_sqlite::{Database, TableChanges, Trace};
 use telegraft_wasm::Cost;
 
-use super::{
-    entry::{DecodedEntry, session_request},
-    open::EntryRun,
-    reuse_tracker::ReuseTracker,
-};
+use super::{entry::DecodedEntry, open::EntryRun, reuse_tracker::ReuseTracker};
 use crate::{
     core::{Core, Halt},
     engine_rules::EngineRules,
     outcomes::{files::OutcomeFolder, recorder::OutcomeRecorder},
     read::short::ShortReads,
     snapshots::restore::RestoreStep,
+    state::session_request::session_request,
 };
 
 /// The writing half of a machine: applies entries. Owned by one thread.

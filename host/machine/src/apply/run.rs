@@ -16,7 +16,7 @@ use telegraft_wasm::{GuestRequest, log_overflow};
 
 use super::{
     awaited_reads,
-    entry::{DecodedEntry, session_request},
+    entry::DecodedEntry,
     machine::SqliteMachine,
     reuse::audit::{Audit, EntryResult},
 };
@@ -31,6 +31,7 @@ use crate::{
         first_attempts::{self, Admission},
         history::{self, HistoryEvent},
         receipts,
+        session_request::session_request,
         sessions::SessionRequest,
     },
 };

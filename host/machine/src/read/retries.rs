@@ -4,10 +4,7 @@ use telegraft_ports::MachineFault;
 use telegraft_proto::internal::Command;
 
 use super::reader::MachineReader;
-use crate::{
-    apply::entry::session_request,
-    state::{clients, files::EntryStamp, first_attempts, sessions},
-};
+use crate::state::{clients, files::EntryStamp, first_attempts, session_request::session_request, sessions};
 
 /// What a machine knows of a write's earlier attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -22,5 +22,6 @@ mod queue;
 pub(crate) mod receipts;
 pub(crate) mod record;
 pub(crate) mod schema;
+pub(crate) mod session_request;
 pub(crate) mod sessions;
 pub(crate) mod settings;
