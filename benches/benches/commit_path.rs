@@ -183,7 +183,7 @@ fn message_floor(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     for chats in [64, 256] {
         let plain = Connection::open(chat.folder.path().join(format!("{chats}.db"))).expect("a database");
-        plain.execute_batch(&format!("{}; {SETTINGS}; BEGIN", plain_tables(&chat))).expect("tables");
+        plain.execute_batch(format!("{}; {SETTINGS}; BEGIN", plain_tables(&chat))).expect("tables");
         let mut insert = plain.prepare("INSERT INTO messages VALUES (?1, ?2, ?2, ?1, ?1, ?3)").expect("a statement");
         let mut entry = 0_i64;
         group.bench_function(BenchmarkId::from_parameter(chats), |bencher| {
@@ -210,7 +210,9 @@ fn create_floor(criterion: &mut Criterion) {
     let create = || {
         let folder = chat.folder.path().join(numbers.fetch_add(1, Relaxed).to_string());
         std::fs::create_dir(&folder).expect("a folder");
-        Connection::open(folder.join("plain.db")).and_then(|new| new.execute_batch(&script)).expect("a new database");
+        Connection::open(folder.join("plain.db"))
+            .and_then(|new| new.execute_batch(script.as_str()))
+            .expect("a new database");
     };
     let mut group = criterion.benchmark_group("create_floor");
     group.throughput(Throughput::Elements(MACHINES)).sample_size(50);

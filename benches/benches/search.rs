@@ -83,7 +83,7 @@ fn main() -> Result<()> {
     let mut ours = Database::open_reader(&path)?;
 
     let theirs = Connection::open(folder.path().join("fts5.db"))?;
-    theirs.execute_batch(&format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; {TABLE}; {FTS5}; BEGIN"))?;
+    theirs.execute_batch(format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; {TABLE}; {FTS5}; BEGIN"))?;
     let begun = Instant::now();
     for number in 1..=MESSAGES {
         theirs.prepare_cached(INSERT)?.execute([message(number)])?;
@@ -93,7 +93,7 @@ fn main() -> Result<()> {
     }
     println!("a write with FTS5: {:.0?}\n", begun.elapsed() / MESSAGES as u32);
     let fts5 = |query: &str, rest: &str| -> Result<Vec<Value>> {
-        let mut statement = theirs.prepare_cached(&format!("SELECT rowid FROM fts WHERE fts MATCH ?1 {rest}"))?;
+        let mut statement = theirs.prepare_cached(format!("SELECT rowid FROM fts WHERE fts MATCH ?1 {rest}"))?;
         Ok(statement.query_map([query], |row| row.get(0).map(Value::Integer))?.collect::<rusqlite::Result<_>>()?)
     };
 

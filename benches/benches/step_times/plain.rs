@@ -22,7 +22,11 @@ pub fn seconds_per_unit(path: &Path, sql: &str) -> Result<[f64; 2], Box<dyn Erro
     // Like the machine's writing connection.
     conn.pragma_update(None, "cache_size", -(64 << 10))?;
     let end = Instant::now() + TIME;
-    conn.progress_handler(STEPS_PER_LOOK, Some(move || Instant::now() > end))?;
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: the handler only reads the clock.
+    unsafe {
+        conn.progress_handler(STEPS_PER_LOOK, Some(move || Instant::now() > end))?;
+    }
     let mut statement = conn.prepare(sql)?;
     if sql.contains("?1") {
         statement.raw_bind_parameter(1, fraction())?;

@@ -433,13 +433,13 @@ struct RowWriter<'t> {
 impl RowWriter<'_> {
     fn put(&mut self, table: Table<'_>, key: &dyn ToSql, values: &[&dyn ToSql]) -> rusqlite::Result<()> {
         let put = format!("INSERT OR REPLACE INTO {} VALUES (?{})", table.name, ", ?".repeat(values.len()));
-        let write = || self.file.prepare_cached(&put)?.execute(&*[&[key], values].concat());
+        let write = || self.file.prepare_cached(put.as_str())?.execute(&*[&[key], values].concat());
         self.checksum.change(self.file, table, key, write)
     }
 
     fn delete(&mut self, table: Table<'_>, key: &dyn ToSql) -> rusqlite::Result<()> {
         let delete = format!("DELETE FROM {} WHERE {} = ?1", table.name, table.key_column);
-        self.checksum.change(self.file, table, key, || self.file.prepare_cached(&delete)?.execute([key]))
+        self.checksum.change(self.file, table, key, || self.file.prepare_cached(delete.as_str())?.execute([key]))
     }
 }
 
@@ -598,7 +598,7 @@ fn load(file: &Connection) -> rusqlite::Result<StoredDirectory> {
 }
 
 fn load_records<T: Message + Default>(file: &Connection, table: &str) -> rusqlite::Result<Vec<T>> {
-    let mut statement = file.prepare(&format!("SELECT record FROM {table} ORDER BY id"))?;
+    let mut statement = file.prepare(format!("SELECT record FROM {table} ORDER BY id"))?;
     let rows = statement.query_map([], |row| decode(row, 0))?;
     rows.collect()
 }

@@ -52,6 +52,15 @@ pub(crate) fn too_big() -> SqlError {
     sqlite_error(rusqlite::ffi::SQLITE_TOOBIG)
 }
 
+/// Gives a function's error with a message the code that SQLite's own functions use. rusqlite would report it as a
+/// violated constraint.
+pub(crate) fn with_generic_code(error: SqlError) -> SqlError {
+    match error {
+        SqlError::SqliteFailure(_, None) => error,
+        _ => SqlError::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_ERROR), Some(error.to_string())),
+    }
+}
+
 /// Converts an error of the private connection into an error of the function. Keeps the original function's message, or
 /// only the code if the caller did not cause the error (out of memory, for example).
 pub(crate) fn as_function_error(error: SqlError) -> SqlError {

@@ -140,9 +140,14 @@ fn vacuum(conn: &mut Connection, to: &Path, pace: &mut CopyPacer<'_>) -> rusqlit
     // a new id.
     let inserted = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&inserted);
-    conn.update_hook(Some(move |_, _: &str, table: &str, _| {
+    let on_row = move |_, _: &str, table: &str, _| {
         seen.fetch_or(table != "sqlite_master", Relaxed);
-    }))?;
+    };
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: the hook only sets a flag.
+    unsafe {
+        conn.update_hook(Some(on_row))?;
+    }
     let escaped: String = to.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
     let query = if checksums::are_enabled(conn) { checksums::query_of_new_file() } else { String::new() };
     pace.during(conn, || conn.execute("VACUUM INTO ?1", [format!("file:{escaped}{query}")]))?;

@@ -612,7 +612,7 @@ pub(crate) fn table_size(conn: &Connection, table: &str, steps_max: i64) -> rusq
     }
     let (stored_names, virtual_count) = columns_of(conn, table)?;
     let names = stored_names.join(", ");
-    let mut statement = conn.prepare(&format!("SELECT {names} FROM main.{} /* _telegraft_ */", quote(table)))?;
+    let mut statement = conn.prepare(format!("SELECT {names} FROM main.{} /* _telegraft_ */", quote(table)))?;
     let columns = statement.column_count();
     let mut rows = statement.query([])?;
     let mut count = 0_i64;

@@ -143,7 +143,7 @@ impl TableOutline {
             format!("SELECT rootpage, name FROM sqlite_schema WHERE type = 'table' AND {condition} -- _telegraft_");
         let read =
             |row: &rusqlite::Row<'_>| Ok(Self { root_page: row.get(0)?, name: row.get(1)?, columns: Vec::new() });
-        let Some(mut table) = conn.query_row(&select, [parameter], read).optional()? else { return Ok(None) };
+        let Some(mut table) = conn.query_row(select.as_str(), [parameter], read).optional()? else { return Ok(None) };
         let mut select = conn.prepare("SELECT name FROM pragma_table_xinfo(?1) ORDER BY cid -- _telegraft_")?;
         table.columns = select.query_map([&table.name], |row| row.get(0))?.collect::<Result<_, _>>()?;
         Ok(Some(table))

@@ -248,7 +248,7 @@ pub(crate) fn has_kept_changes(error: &rusqlite::Error) -> bool {
 /// The statement that was last compiled from `sql`. rusqlite does not pass on a statement's address, so this searches
 /// for its text.
 fn find_compiled(conn: &Connection, sql: &str) -> Option<NonNull<ffi::sqlite3_stmt>> {
-    // rusqlite trims the text, and SQLite keeps it up to the end of its first statement.
+    // The text is compiled without the spaces around it, and SQLite keeps it up to the end of its first statement.
     let sql = sql.trim().as_bytes();
     let mut statement = ptr::null_mut();
     let mut best_match = None;
@@ -284,7 +284,7 @@ mod tests {
         let sql = "WITH RECURSIVE n(i) AS (SELECT 'one' UNION SELECT x'00' FROM n)
             INSERT INTO t SELECT upper(i) || ?, sum(count(*)) OVER () FROM n, json_each('[1]') LEFT JOIN t GROUP BY value, a
             UNION ALL SELECT * FROM (SELECT a, b FROM t ORDER BY b, a LIMIT 9); -- more";
-        let mut explain = conn.prepare(&format!("EXPLAIN {sql}")).unwrap();
+        let mut explain = conn.prepare(format!("EXPLAIN {sql}")).unwrap();
         let shown = explain.query_map([0], |row| Ok((row.get(1)?, [row.get(2)?, row.get(3)?, row.get(4)?])));
         let shown: Vec<(String, [c_int; 3])> = shown.unwrap().map(Result::unwrap).collect();
         let _statement = conn.prepare(sql).unwrap();

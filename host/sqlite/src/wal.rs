@@ -218,7 +218,7 @@ pub(crate) fn cut_unused_end(conn: &Connection) -> Result<(), MachineFault> {
 /// Like [`checkpoint`], but a disk without room is an error.
 pub(crate) fn checkpoint_or_fail(conn: &Connection, mode: &str) -> Result<CheckpointStatus, MachineFault> {
     let sql = format!("PRAGMA wal_checkpoint({mode}) -- _telegraft_");
-    let row = conn.query_row(&sql, [], |row| {
+    let row = conn.query_row(sql.as_str(), [], |row| {
         Ok(CheckpointStatus {
             is_blocked: row.get::<_, i64>(0)? != 0,
             wal_frames: row.get(1)?,

@@ -58,7 +58,7 @@ impl Pair {
             Err(ended) => return Some(format!("{sql}: {ended:?}")),
         };
         let last_value = || -> rusqlite::Result<Option<Value>> {
-            let mut statement = self.plain.prepare(&sql)?;
+            let mut statement = self.plain.prepare(sql.as_str())?;
             let values = statement.query_map([], |row| match row.get_ref(0)? {
                 ValueRef::Blob(bytes) => Ok(Value::Blob(bytes.to_vec())),
                 _ => Ok(Value::Null),

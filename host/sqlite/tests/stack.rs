@@ -122,7 +122,7 @@ fn answers(database: &mut Database, statements: &[String]) -> usize {
 fn the_worst_chains_that_are_admitted_need_less_than_half_of_the_stack() {
     on_half_of_the_stack(|database| {
         database.host().execute_batch("BEGIN").unwrap();
-        schema().for_each(|sql| database.host().execute_batch(&sql).unwrap());
+        schema().for_each(|sql| database.host().execute_batch(sql.as_str()).unwrap());
         database.host().execute_batch("COMMIT").unwrap();
         let all: Vec<String> = (1..=10).flat_map(|hundreds| statements(hundreds * 100 - 1)).collect();
         let answered: usize = all.iter().map(|sql| answers(database, std::slice::from_ref(sql))).sum();

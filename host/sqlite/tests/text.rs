@@ -58,7 +58,7 @@ impl TicketDatabase {
     fn check(&self) {
         let all = |from: &str| -> Option<String> {
             let sql = format!("SELECT group_concat(text_row || ' ' || word ORDER BY word, text_row) FROM {from}");
-            self.database.host().query_row(&sql, [], |row| row.get(0)).unwrap()
+            self.database.host().query_row(sql.as_str(), [], |row| row.get(0)).unwrap()
         };
         assert!(
             all("i_words") == all("(SELECT text_row, value AS word FROM i_rows, json_each(text_keys(text_words)))")

@@ -26,9 +26,17 @@ fn reports(conn: &mut Connection, steps: i32, run: impl FnOnce(&Connection) -> R
         counter.fetch_add(1, Relaxed);
         false
     };
-    conn.progress_handler(steps, Some(report))?;
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: the handler does not use the connection.
+    unsafe {
+        conn.progress_handler(steps, Some(report))?;
+    }
     run(conn)?;
-    conn.progress_handler(0, None::<fn() -> bool>)?;
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: this sets no handler.
+    unsafe {
+        conn.progress_handler(0, None::<fn() -> bool>)?;
+    }
     Ok(count.load(Relaxed))
 }
 
@@ -43,7 +51,7 @@ fn reports_of_inserts(table: &str, fresh: bool) -> Result<u64> {
     let folder = tempfile::tempdir().expect("a folder");
     let path = folder.path().join("a.db");
     let mut conn = open(&path)?;
-    conn.execute_batch(&format!("CREATE {table}"))?;
+    conn.execute_batch(format!("CREATE {table}"))?;
     let mut all = 0;
     for i in 1..=200 {
         if fresh {

@@ -47,7 +47,7 @@ fn churn(conn: &Connection, rng: &mut Rng, rows: usize) {
             let value = text.repeat(rng.usize(1..longest));
             for table in ["t", "w"] {
                 let insert = format!("INSERT OR REPLACE INTO {table} (id, v) VALUES (?1, ?2)");
-                conn.execute(&insert, params![id, value]).unwrap();
+                conn.execute(insert.as_str(), params![id, value]).unwrap();
             }
         }
         conn.execute_batch("DELETE FROM t WHERE v LIKE 'G%'; DELETE FROM w WHERE v LIKE 'G%'").unwrap();
@@ -62,7 +62,7 @@ fn create(path: &Path, page_bytes: Option<u32>, seed: u64, rows: usize) -> (Vec<
         Database::open_writer(path).unwrap().close().unwrap();
     }
     let conn = Connection::open(path).unwrap();
-    conn.execute_batch(&format!("PRAGMA page_size = {}; {SCHEMA}", page_bytes.unwrap_or(4096))).unwrap();
+    conn.execute_batch(format!("PRAGMA page_size = {}; {SCHEMA}", page_bytes.unwrap_or(4096))).unwrap();
     churn(&conn, &mut Rng::with_seed(seed), rows);
     let roots = conn.prepare("SELECT rootpage FROM sqlite_schema WHERE rootpage > 0");
     let roots = roots.unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect();

@@ -32,7 +32,7 @@ fn change_without_index(cluster: &Cluster, id: u64, statements: &str) -> Result<
          PRAGMA writable_schema = ON;
          DELETE FROM sqlite_schema WHERE name = 'bare'"
     );
-    Ok(rusqlite::Connection::open(machine_folder(cluster, id)?.join("machine.db"))?.execute_batch(&script)?)
+    Ok(rusqlite::Connection::open(machine_folder(cluster, id)?.join("machine.db"))?.execute_batch(script.as_str())?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -82,7 +82,7 @@ impl Old {
             let path = data_dir.join("machines/1/machine.db");
             let database = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
             for (select, expected) in tables {
-                let mut statement = database.prepare(select)?;
+                let mut statement = database.prepare(select.as_str())?;
                 let found: Vec<String> = statement.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
                 ensure!(Value::from(found.clone()) == *expected, "{select}: {found:?}, not {expected}");
             }

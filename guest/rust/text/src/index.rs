@@ -251,7 +251,7 @@ impl Index {
         };
         if self.is_deferred
             || self.rules == Rules::First
-            || !conn.prepare(&format!("SELECT 1 FROM {table}"))?.exists([])?
+            || !conn.prepare(format!("SELECT 1 FROM {table}").as_str())?.exists([])?
         {
             statements.push(format!("{insert} {condition}"));
             return Ok(Changes { statements, undo });

@@ -176,7 +176,7 @@ pub(crate) fn admit_name(conn: &Connection) -> Result<(), CallAbort> {
 /// The number of rows in one of the host's tables.
 fn count_rows(conn: &Connection, table: &str) -> Result<u64, MachineFault> {
     let select = format!("SELECT count(*) FROM {table}");
-    host_sql("the modules", || conn.query_row(&select, [], |row| row.get(0))).map(i64::unsigned_abs)
+    host_sql("the modules", || conn.query_row(select.as_str(), [], |row| row.get(0))).map(i64::unsigned_abs)
 }
 
 /// An unfinished upload.
@@ -312,7 +312,7 @@ fn record_from_row(row: &Row<'_>) -> rusqlite::Result<ModuleRecord> {
 /// The record of a complete module; `None` if it is not known.
 pub(crate) fn module(conn: &Connection, digest: &Digest) -> Result<Option<ModuleRecord>, MachineFault> {
     host_sql("a module", || {
-        conn.prepare_cached(&format!("{SELECT_RECORD} WHERE digest = ?1"))?
+        conn.prepare_cached(format!("{SELECT_RECORD} WHERE digest = ?1"))?
             .query_row([digest.0.as_slice()], record_from_row)
             .optional()
     })
@@ -321,7 +321,7 @@ pub(crate) fn module(conn: &Connection, digest: &Digest) -> Result<Option<Module
 /// The records of all complete modules, in the order in which they were completed.
 pub(crate) fn modules(conn: &Connection) -> Result<Vec<ModuleRecord>, MachineFault> {
     host_sql("the modules", || {
-        let mut statement = conn.prepare_cached(&format!("{SELECT_RECORD} ORDER BY uploaded, digest"))?;
+        let mut statement = conn.prepare_cached(format!("{SELECT_RECORD} ORDER BY uploaded, digest"))?;
         let rows = statement.query_map([], record_from_row)?;
         rows.collect()
     })

@@ -75,7 +75,7 @@ impl<'a> InPlaceTable<'a> {
         let empty = Connection::open_in_memory()?;
         empty.execute_batch(current_sql)?;
         let table = self.name;
-        let alter = |how: String| empty.execute_batch(&format!("ALTER TABLE {} {how}", quote(table)));
+        let alter = |how: String| empty.execute_batch(format!("ALTER TABLE {} {how}", quote(table)));
         let definition = || query_texts(&empty, "SELECT sql FROM sqlite_schema WHERE name = ?1", table);
         for added in all_columns(&empty, table)?.iter().skip(kept_columns).rev() {
             // An index may use such a word, which means something else without the column.
@@ -109,7 +109,7 @@ impl<'a> InPlaceTable<'a> {
         for (default, probe) in self.probes.iter().enumerate() {
             define(probe)?;
             suspend_unique_checks(conn)?;
-            conn.execute_batch(&format!("DELETE FROM {table} WHERE {PROBE_COLUMN} IS NOT {default}"))?;
+            conn.execute_batch(format!("DELETE FROM {table} WHERE {PROBE_COLUMN} IS NOT {default}"))?;
         }
         if !self.probes.is_empty() {
             define(self.sql)?;
@@ -121,16 +121,16 @@ impl<'a> InPlaceTable<'a> {
         let all = format!("SELECT {list} FROM {table} NOT INDEXED");
         // All deletions come first, so that no restored row meets its unique value in another one. A query's current
         // row may be deleted (<https://www.sqlite.org/isolation.html>).
-        let mut find = kept.prepare(&format!("{all} WHERE {key}"))?;
-        let mut delete = conn.prepare(&format!("DELETE FROM {table} WHERE {key}"))?;
+        let mut find = kept.prepare(format!("{all} WHERE {key}"))?;
+        let mut delete = conn.prepare(format!("DELETE FROM {table} WHERE {key}"))?;
         for_each_row(conn, &all, |row| {
             bind(&mut find, row)?;
             let is_kept = find.raw_query().next()?.map_or(Ok(false), |old| are_same(old, row, columns.len()))?;
             if is_kept { Ok(()) } else { execute_with_row(&mut delete, row) }
         })?;
         let places = vec!["?"; columns.len()].join(", ");
-        let mut find = conn.prepare(&format!("SELECT 1 FROM {table} WHERE {key}"))?;
-        let mut insert = conn.prepare(&format!("INSERT OR ABORT INTO {table}({list}) VALUES ({places})"))?;
+        let mut find = conn.prepare(format!("SELECT 1 FROM {table} WHERE {key}"))?;
+        let mut insert = conn.prepare(format!("INSERT OR ABORT INTO {table}({list}) VALUES ({places})"))?;
         for_each_row(kept, &all, |row| {
             bind(&mut find, row)?;
             let is_there = find.raw_query().next()?.is_some();

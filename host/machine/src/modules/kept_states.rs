@@ -49,7 +49,7 @@ pub(crate) fn restore_guest_data(conn: &Connection, from: &Path, compares: bool)
         for SchemaObject { name, sql, .. } in
             kept_objects.iter().filter(|object| object.kind == "table" && !stays(object))
         {
-            conn.execute_batch(sql)?;
+            conn.execute_batch(sql.as_str())?;
             suspend_unique_checks(conn)?;
             copy_rows(&kept, conn, name)?;
         }
@@ -88,9 +88,9 @@ pub(crate) fn restore_guest_data(conn: &Connection, from: &Path, compares: bool)
 /// Creates an index, a view or a trigger. A UNIQUE index over duplicates is built as an ordinary one, which has the same
 /// entries, and then gets its definition.
 fn create_despite_duplicates(conn: &Connection, SchemaObject { name, sql, .. }: &SchemaObject) -> rusqlite::Result<()> {
-    match (conn.execute_batch(sql), sql.strip_prefix("CREATE UNIQUE ")) {
+    match (conn.execute_batch(sql.as_str()), sql.strip_prefix("CREATE UNIQUE ")) {
         (Err(error), Some(rest)) if error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation) => {
-            conn.execute_batch(&format!("CREATE {rest}"))?;
+            conn.execute_batch(format!("CREATE {rest}"))?;
             let update = "UPDATE sqlite_schema SET sql = ?1 WHERE type = 'index' AND name = ?2";
             edit_schema(conn, || conn.execute(update, [sql, name]).map(drop))
         }
@@ -157,7 +157,7 @@ fn drop_all(conn: &Connection, objects: &[&SchemaObject]) -> rusqlite::Result<()
     // Drop triggers and views first: they may name tables. An index may be gone with its table.
     for kind in ["trigger", "view", "table", "index"] {
         for object in objects.iter().filter(|object| object.kind == kind) {
-            conn.execute_batch(&format!("DROP {kind} IF EXISTS main.{}", quote(&object.name)))?;
+            conn.execute_batch(format!("DROP {kind} IF EXISTS main.{}", quote(&object.name)))?;
         }
     }
     if has_sequences(conn)? {

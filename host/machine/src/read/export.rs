@@ -156,7 +156,7 @@ impl MachineReader {
         // After the rows, this is faster, and no trigger fires.
         for kind in ["index", "view", "trigger"] {
             let mut of_kind = objects.iter().filter(|object| object.kind == kind);
-            of_kind.try_for_each(|object| to.execute_batch(&object.sql)).map_err(failed)?;
+            of_kind.try_for_each(|object| to.execute_batch(object.sql.as_str())).map_err(failed)?;
         }
         to.execute_batch("COMMIT").map_err(failed)?;
         copy.close()?;
@@ -202,7 +202,7 @@ fn copy_tables(from: &Connection, to: &Connection) -> rusqlite::Result<(Vec<Sche
     let objects = kept_states::schema_objects(from)?;
     let before = to.total_changes();
     for SchemaObject { name, sql, .. } in objects.iter().filter(|object| object.kind == "table") {
-        to.execute_batch(sql)?;
+        to.execute_batch(sql.as_str())?;
         kept_states::copy_rows(from, to, name)?;
     }
     let rows = to.total_changes() - before;
@@ -217,12 +217,12 @@ fn copy_file_list(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
     if !stored_files::has_tables(from)? || stored_files::total(from, FileState::Attached)?.0 == 0 {
         return Ok(());
     }
-    to.execute_batch(&format!(
+    to.execute_batch(format!(
         "CREATE TABLE {FILE_LIST}(id TEXT PRIMARY KEY, name TEXT, content_type TEXT, size INTEGER, sha256 TEXT, \
          uploader TEXT, attached_us INTEGER)"
     ))?;
-    let mut insert = to.prepare(&format!("INSERT INTO {FILE_LIST} VALUES (?, ?, ?, ?, ?, ?, ?)"))?;
-    let mut select = from.prepare(&format!("SELECT * FROM {ATTACHED_FILES}"))?;
+    let mut insert = to.prepare(format!("INSERT INTO {FILE_LIST} VALUES (?, ?, ?, ?, ?, ?, ?)"))?;
+    let mut select = from.prepare(format!("SELECT * FROM {ATTACHED_FILES}"))?;
     let columns = select.column_count();
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {

@@ -161,7 +161,7 @@ fn summarize_state(
 ) -> Result<BackupState, MachineFault> {
     let count = |table: &str| {
         let sql = format!("SELECT count(*) FROM {table}");
-        schema::host_sql(table, || conn.query_row(&sql, [], |row| row.get(0))).map(i64::unsigned_abs)
+        schema::host_sql(table, || conn.query_row(sql.as_str(), [], |row| row.get(0))).map(i64::unsigned_abs)
     };
     let limits = limits::read(conn)?.into_iter().flat_map(|limits| limits::named_values(&limits));
     let limits = limits.filter_map(|(name, value)| match value {

@@ -19,7 +19,7 @@ pub(crate) fn read(conn: &Connection, table: &str, id: &str) -> Result<Option<Im
             return Ok(None);
         }
         let select = format!("SELECT {COLUMNS} FROM _telegraft_marks WHERE target = ?1 AND id = ?2");
-        conn.prepare_cached(&select)?.query_row([table, id], mark_from_row).optional()
+        conn.prepare_cached(select.as_str())?.query_row([table, id], mark_from_row).optional()
     })
 }
 
@@ -50,7 +50,9 @@ fn insert(conn: &Connection, table: &str, id: &str, mark: &ImportMark) -> rusqli
         [mark.position, mark.changed, mark.index, mark.time_us].map(u64::cast_signed);
     let insert =
         format!("INSERT OR REPLACE INTO _telegraft_marks(target, id, {COLUMNS}) VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)");
-    conn.prepare_cached(&insert)?.execute(params![table, id, position, &*mark.state, changed, at, time_us]).map(drop)
+    conn.prepare_cached(insert.as_str())?
+        .execute(params![table, id, position, &*mark.state, changed, at, time_us])
+        .map(drop)
 }
 
 /// Replaces all marks by those of a kept state, whose rows the machine has again.
@@ -62,7 +64,7 @@ pub(crate) fn restore_from_kept_state(conn: &Connection, kept: &Connection) -> R
         if !has_marks_table(kept)? {
             return Ok(());
         }
-        let mut select = kept.prepare(&format!("SELECT {COLUMNS}, target, id FROM _telegraft_marks"))?;
+        let mut select = kept.prepare(format!("SELECT {COLUMNS}, target, id FROM _telegraft_marks"))?;
         let mut rows = select.query([])?;
         while let Some(row) = rows.next()? {
             insert(conn, &row.get::<_, String>(5)?, &row.get::<_, String>(6)?, &mark_from_row(row)?)?;

@@ -506,7 +506,7 @@ fn create(path: &Path) -> Result<(), MachineFault> {
 }
 
 fn create_tables(conn: &Connection) -> rusqlite::Result<()> {
-    conn.execute_batch(&format!(
+    conn.execute_batch(format!(
         "BEGIN IMMEDIATE; PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT}; {TABLES} COMMIT;"
     ))
 }

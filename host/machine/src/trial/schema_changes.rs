@@ -87,9 +87,9 @@ mod tests {
 
     fn changes(first: &str, second: &str) -> Vec<(Change, String, String)> {
         let conn = Connection::open_in_memory().unwrap();
-        conn.execute_batch(&format!("CREATE TABLE _telegraft_meta(x UNIQUE); {first}")).unwrap();
+        conn.execute_batch(format!("CREATE TABLE _telegraft_meta(x UNIQUE); {first}")).unwrap();
         let before = Schema::read(&conn).unwrap();
-        conn.execute_batch(&format!("CREATE INDEX _telegraft_i ON _telegraft_meta(x); {second}")).unwrap();
+        conn.execute_batch(format!("CREATE INDEX _telegraft_i ON _telegraft_meta(x); {second}")).unwrap();
         let found = before.changes(&Schema::read(&conn).unwrap());
         found.into_iter().map(|c| (c.change, c.kind, c.name)).collect()
     }

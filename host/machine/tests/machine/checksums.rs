@@ -140,7 +140,7 @@ fn a_file_from_before_the_checksums_has_the_same_state() {
     let tables: String = of_new.query_row(tables, [], |row| row.get(0)).unwrap();
     let file = Connection::open(folder.path().join("machine.db")).unwrap();
     let first = "INSERT INTO _telegraft_meta VALUES (1, 0, 0, 0, 0, 0, zeroblob(32), 0, 0)";
-    file.execute_batch(&format!("PRAGMA application_id = 0x54475246; PRAGMA user_version = 3; {tables}; {first}"))
+    file.execute_batch(format!("PRAGMA application_id = 0x54475246; PRAGMA user_version = 3; {tables}; {first}"))
         .unwrap();
     assert!(checksums::are_enabled(&of_new) && !checksums::are_enabled(&file));
     drop(file);

@@ -82,7 +82,7 @@ fn content(rig: &Rig) -> Vec<String> {
     all.extend(select(&conn, "SELECT * FROM sqlite_sequence"));
     let tables =
         format!("SELECT iif(sql GLOB '*WITHOUT*', '', 'oid, ') || '* FROM ' || name {guests} AND type = 'table'");
-    let mut tables = conn.prepare(&tables).unwrap();
+    let mut tables = conn.prepare(tables.as_str()).unwrap();
     for table in tables.query_map([], |row| row.get::<_, String>(0)).unwrap() {
         let mut rows = select(&conn, &format!("SELECT {}", table.unwrap()));
         rows.sort();

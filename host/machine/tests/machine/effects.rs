@@ -210,7 +210,7 @@ fn an_operator_may_have_one_go_on_where_nobody_knows_which_is_right() {
         let rig = replicas.remove(i);
         let dir = rig.dir.clone();
         let change = format!("UPDATE t SET v = '{sql}' WHERE k = 1");
-        Connection::open(dir.join("machine.db")).unwrap().execute(&change, []).unwrap();
+        Connection::open(dir.join("machine.db")).unwrap().execute(change.as_str(), []).unwrap();
         replicas.insert(i, rig.reopen());
     }
     for rig in &mut replicas {

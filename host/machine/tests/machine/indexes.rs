@@ -75,7 +75,7 @@ fn changed_without_indexes(mut rig: Rig, changes: &str) -> Rig {
          PRAGMA writable_schema = ON;
          DELETE FROM sqlite_schema WHERE name IN ('bare_users', 'bare_tags')"
     );
-    database.host().execute_batch(&script).unwrap();
+    database.host().execute_batch(script.as_str()).unwrap();
     database.close().unwrap();
     rig.reopen()
 }
@@ -278,7 +278,7 @@ fn statements_find_all_rows_of_a_duplicate_key() {
     let plain = rusqlite::Connection::open_in_memory().unwrap();
     let tables = "CREATE TABLE t(k INTEGER PRIMARY KEY, v); CREATE TABLE tags(tag, label); \
                   CREATE TABLE users(id INTEGER PRIMARY KEY, email TEXT, name TEXT, team TEXT)";
-    plain.execute_batch(&[tables, &SCHEMA[6..].join(";"), &DUPLICATES.replace("bare_", "")].join(";")).unwrap();
+    plain.execute_batch([tables, &SCHEMA[6..].join(";"), &DUPLICATES.replace("bare_", "")].join(";")).unwrap();
     for write in writes {
         rig.one(exec(write)).unwrap();
         plain.execute_batch(write).unwrap();
@@ -286,7 +286,7 @@ fn statements_find_all_rows_of_a_duplicate_key() {
             let sql = format!(
                 "WITH found(v) AS MATERIALIZED ({query}) SELECT '' || json_group_array(v ORDER BY v) FROM found"
             );
-            let expected: String = plain.query_row(&sql, [], |row| row.get(0)).unwrap();
+            let expected: String = plain.query_row(sql.as_str(), [], |row| row.get(0)).unwrap();
             assert_eq!(rig.text(&sql), expected, "{query}, after {write}");
         }
         assert_eq!(differing(&rig.dir), [""; 0], "{write}");
@@ -388,7 +388,7 @@ fn a_read_that_fails_on_an_index_is_told_from_one_that_fails_on_damaged_pages() 
         UPDATE sqlite_schema SET rootpage = (SELECT rootpage FROM sqlite_schema WHERE name = 'users') WHERE name = 't'";
     let database = Database::open_writer(&rig.dir.join("machine.db")).unwrap();
     database.host().set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, false).unwrap();
-    database.host().execute_batch(&format!("{shared_pages}; PRAGMA schema_version = 1000")).unwrap();
+    database.host().execute_batch(format!("{shared_pages}; PRAGMA schema_version = 1000")).unwrap();
     assert_eq!(rig.reader.check_pages(&|| false).unwrap_err().kind, FaultKind::Damaged);
 }
 

@@ -268,7 +268,7 @@ fn a_database_without_checksums_stays_without_them() {
     let file = folder.path().join("machine.db");
     let conn = Connection::open(&file).unwrap();
     for sql in definitions(&new.dir.join("machine.db")).into_iter().filter_map(|(_, _, sql)| sql) {
-        conn.execute_batch(&sql).unwrap();
+        conn.execute_batch(sql.as_str()).unwrap();
     }
     conn.execute_batch(
         "PRAGMA application_id = 0x54475246; PRAGMA user_version = 3;

@@ -14,7 +14,7 @@ const HOURS: &str = "CREATE VIEW hours AS SELECT time(at, 'utc') FROM due";
 fn a_schema_with_sql_that_cannot_run_is_opened_migrated_and_restored() {
     assert!(Rig::probe().one(call("exec", DUE)).is_err());
     let rig = Rig::probe();
-    Connection::open(rig.dir.join("machine.db")).unwrap().execute_batch(&format!("{DUE}; {HOURS}")).unwrap();
+    Connection::open(rig.dir.join("machine.db")).unwrap().execute_batch(format!("{DUE}; {HOURS}")).unwrap();
     let mut rig = rig.reopen();
     rig.one(call("exec", "INSERT INTO due VALUES (1, 'noon', 7)")).unwrap();
 

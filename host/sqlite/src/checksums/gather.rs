@@ -203,7 +203,7 @@ mod tests {
                  CREATE TABLE t AS WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)
                  SELECT 2 AS v, zeroblob(3000) FROM n; UPDATE t SET v = 3"
             );
-            conn.execute_batch(&sql).unwrap();
+            conn.execute_batch(sql.as_str()).unwrap();
             let gathering = GatherGuard::begin();
             conn.execute_batch("COMMIT").unwrap();
             drop(gathering);

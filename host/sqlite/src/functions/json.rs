@@ -16,7 +16,7 @@ use rusqlite::{
 
 use super::{scalar::register_scalar, text};
 use crate::{
-    answer::{FunctionResult, too_big},
+    answer::{FunctionResult, too_big, with_generic_code},
     bounds::FUNCTION_ARGUMENTS_MAX,
     budget::{self, FunctionMemory},
     call::GuestCall,
@@ -308,22 +308,23 @@ impl Aggregate<Group, (FunctionResult, SubType)> for JsonAggregate {
             // The lengths count, and not the capacities, which would depend on the version of Rust.
             group.memory.set(group.text.len() + group.sizes.len() * size_of::<u64>());
             Ok(())
-        })?;
+        })
+        .map_err(with_generic_code)?;
         let size = group.text.len() - before;
-        self.call.meter.charge(size as u64 / BYTES_PER_STEP)?;
+        self.call.meter.charge(size as u64 / BYTES_PER_STEP).map_err(with_generic_code)?;
         group.sizes.push_back(size);
         let all = (group.text.len() - group.start + group.sizes.len()) as u64;
         if all > self.call.meter.value_bytes() { Err(too_big()) } else { Ok(()) }
     }
 
     fn finalize(&self, _ctx: &mut Context<'_>, group: Option<Group>) -> rusqlite::Result<(FunctionResult, SubType)> {
-        budget::without_refusing(|| self.answer(group.as_ref()))
+        budget::without_refusing(|| self.answer(group.as_ref())).map_err(with_generic_code)
     }
 }
 
 impl WindowAggregate<Group, (FunctionResult, SubType)> for JsonAggregate {
     fn value(&self, group: Option<&mut Group>) -> rusqlite::Result<(FunctionResult, SubType)> {
-        budget::without_refusing(|| self.answer(group.as_deref()))
+        budget::without_refusing(|| self.answer(group.as_deref())).map_err(with_generic_code)
     }
 
     fn inverse(&self, _ctx: &mut Context<'_>, group: &mut Group) -> rusqlite::Result<()> {

@@ -82,7 +82,7 @@ mod tests {
             ("degrees(1)", 0x404c_a5dc_1a63_c1f8),
             ("pi()", 0x4009_21fb_5444_2d18),
         ] {
-            let answer: f64 = conn.query_row(&format!("SELECT {call}"), [], |row| row.get(0)).unwrap();
+            let answer: f64 = conn.query_row(format!("SELECT {call}"), [], |row| row.get(0)).unwrap();
             assert_eq!(answer.to_bits(), bits, "{call} = {answer:?}, {:#018x}", answer.to_bits());
         }
     }

@@ -39,7 +39,7 @@ use std::{
 use rusqlite::{Connection, functions::FunctionFlags};
 
 pub(crate) use self::clock::refusal_of_arguments;
-use crate::call::GuestCall;
+use crate::{answer::with_generic_code, call::GuestCall};
 
 /// Functions that SQLite computes itself. `count(*)` counts row by row ([`count`]).
 pub(crate) const PLAIN: &[&str] = &[
@@ -299,7 +299,7 @@ fn register_refused(conn: &Connection, call: &Arc<GuestCall>, name: String, argu
         name.as_str(),
         arguments,
         FunctionFlags::SQLITE_UTF8,
-        move |_| -> rusqlite::Result<bool> { Err(guest_call.refuse(refusal(&function_name))) },
+        move |_| -> rusqlite::Result<bool> { Err(with_generic_code(guest_call.refuse(refusal(&function_name)))) },
     )
 }
 

@@ -5,7 +5,7 @@ use rusqlite::{
     functions::{Context, FunctionFlags, SqlFnOutput},
 };
 
-use crate::budget;
+use crate::{answer::with_generic_code, budget};
 
 /// Registers a function.
 pub(super) fn register_scalar<T: SqlFnOutput>(
@@ -15,5 +15,7 @@ pub(super) fn register_scalar<T: SqlFnOutput>(
     flags: FunctionFlags,
     answer: impl Fn(&Context<'_>) -> rusqlite::Result<T> + Send + 'static,
 ) -> rusqlite::Result<()> {
-    conn.create_scalar_function(name, arguments, flags, move |ctx| budget::without_refusing(|| answer(ctx)))
+    conn.create_scalar_function(name, arguments, flags, move |ctx| {
+        budget::without_refusing(|| answer(ctx)).map_err(with_generic_code)
+    })
 }

@@ -161,10 +161,10 @@ proptest! {
             for name in ["date", "time", "datetime", "julianday", "unixepoch", "strftime"] {
                 let format = if name == "strftime" { "'%d %e %f %F %G %g %H %I %j %J %k %l %m %M %p %P %R %s %S %T %U %u %V %w %W %Y %%', " } else { "" };
                 let call = format!("{name}({format}{list})");
-                let ours = pair.ours.query_row(&format!("SELECT {call}"), [], |row| row.get::<_, Value>(0)).unwrap();
+                let ours = pair.ours.query_row(format!("SELECT {call}"), [], |row| row.get::<_, Value>(0)).unwrap();
                 // The original's result, or an error if the original would have to ask the host.
                 let pure = (|| {
-                    pair.original.execute_batch(&format!("DROP TABLE IF EXISTS g; CREATE TABLE g(x, y AS ({call})); INSERT INTO g(x) VALUES (1)"))?;
+                    pair.original.execute_batch(format!("DROP TABLE IF EXISTS g; CREATE TABLE g(x, y AS ({call})); INSERT INTO g(x) VALUES (1)"))?;
                     pair.original.query_row("SELECT y FROM g", [], |row| row.get::<_, Value>(0))
                 })();
                 match pure {
@@ -176,7 +176,7 @@ proptest! {
                         // The same call with the entry's time as a literal.
                         let written = call.replacen(&literal(&time), "'2023-11-14 22:13:20.500'", 1);
                         let shown = pair.original.query_row(
-                            &format!("SELECT {}", if lower == "now" { written } else { format!("{}, 'subsec')", &written[..written.len() - 1]) }),
+                            format!("SELECT {}", if lower == "now" { written } else { format!("{}, 'subsec')", &written[..written.len() - 1]) }),
                             [],
                             |row| row.get::<_, Value>(0),
                         );
@@ -340,7 +340,7 @@ fn the_documentation_names_every_function_in_its_section() {
 #[test]
 fn sqlite_names_a_function_that_it_does_not_have() {
     let conn = Connection::open_in_memory().unwrap();
-    let missing = |name: &str| match conn.prepare(&format!("SELECT {name}(1)")) {
+    let missing = |name: &str| match conn.prepare(format!("SELECT {name}(1)")) {
         Err(rusqlite::Error::SqlInputError { msg, .. }) => msg,
         other => panic!("{other:?}"),
     };

@@ -192,7 +192,7 @@ fn are_recorded_keys_duplicated(conn: &Connection) -> rusqlite::Result<bool> {
         |position| format!("(SELECT value FROM _telegraft_duplicates WHERE index_name = ?1 AND position = {position})");
     for index in recorded_indexes(conn)? {
         let lookup = index.duplicate_query(&index.key_conditions(value_at));
-        let is_duplicated = conn.prepare(&lookup).and_then(|mut statement| statement.exists([&index.name]));
+        let is_duplicated = conn.prepare(lookup.as_str()).and_then(|mut statement| statement.exists([&index.name]));
         if !or_if_uncomputable(is_duplicated, false)? {
             return Ok(false);
         }
@@ -204,7 +204,7 @@ fn are_recorded_keys_duplicated(conn: &Connection) -> rusqlite::Result<bool> {
 fn record_first_duplicate(conn: &Connection, index: &UniqueIndex) -> rusqlite::Result<()> {
     let record = || {
         let mut insert = conn.prepare("INSERT INTO _telegraft_duplicates VALUES (?1, ?2, ?3)")?;
-        let mut search = conn.prepare(&index.duplicate_query(&[]))?;
+        let mut search = conn.prepare(index.duplicate_query(&[]))?;
         let value_count = search.column_count();
         let mut rows = search.query([])?;
         let Some(key) = rows.next()? else { return Ok(()) };

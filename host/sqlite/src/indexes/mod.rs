@@ -206,7 +206,7 @@ impl Database {
         duplicates::suspend_unique_checks(&self.conn).map_err(failed)?;
         let mut rebuilt_indexes = Vec::new();
         for index in suspect_indexes {
-            match self.conn.execute_batch(&format!("REINDEX main.{}", quote(&index))) {
+            match self.conn.execute_batch(format!("REINDEX main.{}", quote(&index))) {
                 Ok(()) => rebuilt_indexes.push(index),
                 // An expression cannot be computed for some row. The index stays as it is, on all replicas.
                 Err(error) if error.sqlite_error_code().is_some_and(is_guest_error) => {}

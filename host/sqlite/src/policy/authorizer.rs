@@ -480,7 +480,11 @@ fn install_hooks(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<
     }
     functions::install(conn, &policy.call)?;
     let hook_policy = Arc::clone(&policy);
-    conn.authorizer(Some(move |ctx: AuthContext<'_>| hook_policy.authorize(&ctx)))?;
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: the policy does not use the connection.
+    unsafe {
+        conn.authorizer(Some(move |ctx: AuthContext<'_>| hook_policy.authorize(&ctx)))?;
+    }
     #[allow(unsafe_code, reason = "see `ticks`")]
     // SAFETY: the connection's other hooks keep the policy alive.
     unsafe {
@@ -488,7 +492,7 @@ fn install_hooks(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<
     }
     let hook_policy = Arc::clone(&policy);
     let hook_connection = HookConnection::new(conn);
-    conn.preupdate_hook(Some(move |_action, _database: &str, table: &str, case: &PreUpdateCase| {
+    let on_change = move |_action, _database: &str, table: &str, case: &PreUpdateCase| {
         #[allow(unsafe_code, reason = "rusqlite does not pass on the statement that changes the row")]
         // SAFETY: this is the connection's pre-update hook.
         let change = unsafe { hook_connection.row_change() };
@@ -502,15 +506,25 @@ fn install_hooks(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<
             }
             Ok(())
         });
-    }))?;
+    };
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: the hook only reads from the connection.
+    unsafe {
+        conn.preupdate_hook(Some(on_change))?;
+    }
     // After the largest row id, SQLite draws row ids from its own random generator, which cannot be replaced. So the
     // entry that uses it is undone. This hook does not see tables without row ids, nor virtual tables.
     let hook_policy = Arc::clone(&policy);
-    conn.update_hook(Some(move |_action, _database: &str, _table: &str, rowid: i64| {
+    let on_row = move |_action, _database: &str, _table: &str, rowid: i64| {
         if rowid == i64::MAX {
             hook_policy.has_rowid_max.store(true, Relaxed);
         }
-    }))?;
+    };
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
+    // SAFETY: the hook only sets a flag.
+    unsafe {
+        conn.update_hook(Some(on_row))?;
+    }
     Ok(policy)
 }
 

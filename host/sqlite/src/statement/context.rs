@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use rusqlite::{CachedStatement, Connection, limits::Limit as SqliteLimit};
+use rusqlite::{CachedStatement, Connection, ffi, limits::Limit as SqliteLimit};
 use telegraft_guest_text::LIFT;
 use telegraft_ports::{Cause, MachineFault, cause::Limit, memory::TaskKind};
 
 use crate::{
-    bounds::{DEFINITION_BYTES, SCHEMA_BYTES_MAX, VALUE_BYTES_HOST},
+    bounds::{DEFINITION_BYTES, SCHEMA_BYTES_MAX, SQL_BYTES_MAX, VALUE_BYTES_HOST},
     budget::{ExceededLimit, MemoryBound, ProgramAccounting},
     connection::{CallState, Database, STATEMENTS_CACHED, SchemaCache, SchemaSize, Transaction},
     cost::{
@@ -82,7 +82,15 @@ impl<'d> StatementContext<'d> {
 
     /// Compiles a guest's statement, or takes it from the cache.
     pub(super) fn compile(&self, sql: &str) -> rusqlite::Result<CachedStatement<'d>> {
-        compile_despite_duplicates(self.conn, self.policy, &self.duplicated_indexes, sql)
+        // The cache ignores the spaces around a text, so a program must not depend on them.
+        let text = sql.trim();
+        // SQLite would notice the length only after it has parsed that much.
+        if text.len() > SQL_BYTES_MAX.unsigned_abs() as usize {
+            return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_TOOBIG), None));
+        }
+        // SQLite ignores what follows a NUL, but rusqlite refuses it.
+        let text = text.split_once('\0').map_or(text, |(before, _)| before.trim_ascii_end());
+        compile_despite_duplicates(self.conn, self.policy, &self.duplicated_indexes, text)
     }
 
     /// See [`Database::is_in_short_read`].

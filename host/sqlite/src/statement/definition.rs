@@ -110,7 +110,7 @@ fn exists_already(context: &StatementContext<'_>) -> Result<bool, SqlEnd> {
 /// Refuses a default with a function or a collation that cannot be used. SQLite has made sure that it names no table.
 fn check_default(context: &StatementContext<'_>, default: &str) -> Result<(), SqlEnd> {
     // Like a default, the expression of LIMIT has no rows to aggregate.
-    let compiled = context.policy.as_host(|| context.conn.prepare(&format!("SELECT 1 LIMIT {default}")).map(drop));
+    let compiled = context.policy.as_host(|| context.conn.prepare(format!("SELECT 1 LIMIT {default}")).map(drop));
     match compiled.map_err(|error| classify(context, error)) {
         Err(SqlEnd::Guest(StoreError::Invalid(message))) if unusable_name_in(&message).is_none() => Ok(()),
         Err(SqlEnd::Guest(StoreError::TooLarge(_))) => Ok(()),

@@ -26,7 +26,9 @@ impl Database {
 
     /// Interrupts the host's statements once `cancellation` is canceled. The connection counts no steps from here on,
     /// so it must not be lent to a guest.
+    #[allow(unsafe_code, reason = "rusqlite cannot check what a hook does")]
     pub fn interrupt_when(&mut self, cancellation: Cancellation) -> SqlResult<()> {
-        self.conn.progress_handler(STEPS_PER_TICK as i32, Some(move || cancellation.is_canceled()))
+        // SAFETY: the handler only reads a flag.
+        unsafe { self.conn.progress_handler(STEPS_PER_TICK as i32, Some(move || cancellation.is_canceled())) }
     }
 }

@@ -71,7 +71,7 @@ fn drop_created(context: &mut StatementContext<'_>, created: &CreatedObject, bef
         CreatedObject::View { name } => format!("DROP VIEW {} -- _telegraft_", quote(name)),
         CreatedObject::Trigger { name, .. } => format!("DROP TRIGGER {} -- _telegraft_", quote(name)),
     };
-    let dropped = context.policy.as_host(|| context.conn.execute_batch(&sql));
+    let dropped = context.policy.as_host(|| context.conn.execute_batch(sql.as_str()));
     dropped.map_err(|e| SqlEnd::Ended(fault("cannot drop a refused view or trigger", e).into()))?;
     context.charge(before.reading_cost());
     context.forget_schema();

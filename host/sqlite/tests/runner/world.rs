@@ -299,7 +299,7 @@ impl World {
             let mut statement = conn.prepare("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden NOT IN (1, 2)")?;
             let columns = statement.query_map([&name], |row| row.get::<_, String>(0))?;
             let columns = columns.map(|name| name.map(|name| quote(&name))).collect::<Result<Vec<_>, _>>()?;
-            let mut statement = conn.prepare(&format!("SELECT {} FROM {}", columns.join(", "), quote(&name)))?;
+            let mut statement = conn.prepare(format!("SELECT {} FROM {}", columns.join(", "), quote(&name)))?;
             let mut rows = statement.query([])?;
             while let Some(row) = rows.next()? {
                 for column in 0..columns.len() {

@@ -20,7 +20,7 @@ fn with_secret(rng: &mut Rng) -> (LiveDatabase, Vec<u8>) {
 }
 
 fn delete_secret(live: &LiveDatabase) {
-    live.writer.execute_batch(&format!("PRAGMA secure_delete = ON; DELETE FROM t WHERE k = {KEYS}")).unwrap();
+    live.writer.execute_batch(format!("PRAGMA secure_delete = ON; DELETE FROM t WHERE k = {KEYS}")).unwrap();
 }
 
 fn find(live: &LiveDatabase, part: &[u8]) -> Option<usize> {

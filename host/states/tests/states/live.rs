@@ -29,7 +29,7 @@ pub struct LiveDatabase {
 pub fn connect(path: &Path) -> Connection {
     let writer = Connection::open(path).unwrap();
     let pragmas = ["synchronous = OFF", "journal_mode = WAL", "wal_autocheckpoint = 0", "cache_size = 10"];
-    pragmas.iter().for_each(|pragma| writer.execute_batch(&format!("PRAGMA {pragma}")).unwrap());
+    pragmas.iter().for_each(|pragma| writer.execute_batch(format!("PRAGMA {pragma}")).unwrap());
     writer.busy_timeout(Duration::ZERO).unwrap();
     writer
 }
@@ -51,7 +51,7 @@ pub fn write(writer: &Connection, rng: &mut Rng) {
         let key = rng.u32(..KEYS);
         let bytes = rng.usize(..6_000);
         match rng.u8(..20) {
-            0 => writer.execute_batch(&format!("DELETE FROM t WHERE k BETWEEN {key} AND {key} + 5")).unwrap(),
+            0 => writer.execute_batch(format!("DELETE FROM t WHERE k BETWEEN {key} AND {key} + 5")).unwrap(),
             1 => writer.execute_batch("ROLLBACK TO part").unwrap(),
             2..6 => put(writer, key, &vec![rng.u8(..); bytes]),
             _ => put(writer, key, &noise(rng, bytes)),
@@ -62,7 +62,7 @@ pub fn write(writer: &Connection, rng: &mut Rng) {
 
 /// Copies as much of the WAL as the pins allow.
 pub fn checkpoint(writer: &Connection, mode: &str) {
-    writer.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |_| Ok(())).unwrap();
+    writer.query_row(format!("PRAGMA wal_checkpoint({mode})"), [], |_| Ok(())).unwrap();
 }
 
 /// The newest commit of the database in a folder, as SQLite recovers it from copies of its files.

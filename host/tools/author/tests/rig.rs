@@ -165,7 +165,7 @@ impl Rig {
         let database = self.database()?;
         let mut rows = Vec::new();
         for table in ["polls", "options", "votes"] {
-            let mut statement = database.prepare(&format!("SELECT * FROM {table} ORDER BY 1, 2"))?;
+            let mut statement = database.prepare(format!("SELECT * FROM {table} ORDER BY 1, 2"))?;
             let width = statement.column_count();
             let mut found = statement.query([])?;
             while let Some(row) = found.next()? {

@@ -24,7 +24,7 @@ impl TestDatabase {
     pub fn with(sql: &str) -> TestDatabase {
         let folder = tempfile::tempdir().expect("folder");
         let database = Database::open_writer(&folder.path().join("machine.db")).expect("database");
-        database.host().execute_batch(&format!("CREATE TABLE _telegraft_meta(id INTEGER); {sql}")).expect("SQL");
+        database.host().execute_batch(format!("CREATE TABLE _telegraft_meta(id INTEGER); {sql}")).expect("SQL");
         TestDatabase { context: CONTEXT, folder, database: Some(Box::new(database)) }
     }
 
@@ -71,7 +71,7 @@ impl TestDatabase {
     /// The text that a SQL query returns.
     pub fn text(&self, sql: &str) -> String {
         let database = self.database.as_ref().expect("the database");
-        database.host().query_row(&format!("{sql} -- _telegraft_"), [], |row| row.get(0)).expect("a text")
+        database.host().query_row(format!("{sql} -- _telegraft_"), [], |row| row.get(0)).expect("a text")
     }
 }
 

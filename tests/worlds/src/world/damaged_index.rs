@@ -36,7 +36,7 @@ async fn tamper(hosts: &Hosts, host: u8, group: u64, statements: &str) -> Result
     hosts.stop(host).await?;
     telegraft_sqlite::checksums::register();
     let database = rusqlite::Connection::open(data(host).join(format!("machines/{group}/machine.db")))?;
-    database.execute_batch(&format!(
+    database.execute_batch(format!(
         "PRAGMA writable_schema = ON;
          INSERT INTO sqlite_schema SELECT type, 'bare', 'bare', rootpage, 'CREATE TABLE bare(key, version, value)'
              FROM sqlite_schema WHERE name = 'pairs';

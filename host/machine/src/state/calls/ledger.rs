@@ -90,7 +90,7 @@ impl Ledger {
         let peer_queries: &[FactQuery] = if calls.has_peer_tables { &PEER_TABLE_QUERIES } else { &[] };
         for (query, fact) in call_queries.iter().chain(peer_queries) {
             host_sql("streams", || {
-                let mut select = conn.prepare(query)?;
+                let mut select = conn.prepare(*query)?;
                 let mut rows = select.query([])?;
                 while let Some(row) = rows.next()? {
                     ledger.set(fact(u64_at(row, 0)?, u64_at(row, 1)?), u64_at(row, 2)?);

@@ -45,7 +45,7 @@ impl Calls {
             if filter.id == 0 { [after, u64::MAX, limit as u64] } else { [after.max(filter.id - 1), filter.id, 1] };
         let [after, last, limit] = bounds.map(|bound| i64::try_from(bound).unwrap_or(i64::MAX));
         host_sql("calls", || {
-            let mut select = conn.prepare_cached(&select)?;
+            let mut select = conn.prepare_cached(select.as_str())?;
             let values = params![after, last, filter.destination, filter.state as i32, limit];
             select
                 .query_map(values, |row| {

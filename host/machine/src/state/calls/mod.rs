@@ -202,7 +202,7 @@ impl Calls {
         self.inherited_through = self.last_id;
         for (table, columns) in [("_telegraft_calls", 6), ("_telegraft_results", 7)] {
             host_sql("calls", || {
-                conn.execute_batch(&format!("DELETE FROM {table}"))?;
+                conn.execute_batch(format!("DELETE FROM {table}"))?;
                 if before.has_tables { copy_rows(kept, conn, table, columns) } else { Ok(()) }
             })?;
         }
@@ -213,8 +213,8 @@ impl Calls {
 
 /// Inserts all rows of `table` in `from` into the table of that name in `to`. Both have `columns` columns.
 fn copy_rows(from: &Connection, to: &Connection, table: &str, columns: usize) -> rusqlite::Result<()> {
-    let mut insert = to.prepare(&format!("INSERT INTO {table} VALUES ({})", vec!["?"; columns].join(", ")))?;
-    let mut select = from.prepare(&format!("SELECT * FROM {table}"))?;
+    let mut insert = to.prepare(format!("INSERT INTO {table} VALUES ({})", vec!["?"; columns].join(", ")))?;
+    let mut select = from.prepare(format!("SELECT * FROM {table}"))?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
         let values = (0..columns).map(|column| row.get::<_, rusqlite::types::Value>(column));

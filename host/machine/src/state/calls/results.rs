@@ -86,8 +86,9 @@ impl Calls {
         host_sql("results", || {
             let mut select = conn
                 .prepare_cached("SELECT head, result, failures FROM _telegraft_results ORDER BY due_us, id LIMIT 1")?;
-            let (call, result, failures): (_, CallResult, _) =
-                select.query_row([], |row| Ok((message_at(row, 0)?, message_at(row, 1)?, row.get(2)?)))?;
+            let (call, result, failures): (_, CallResult, _) = select.query_row([], |row| {
+                Ok::<_, rusqlite::Error>((message_at(row, 0)?, message_at(row, 1)?, row.get(2)?))
+            })?;
             let position = ResponsePosition { offset: result.offset, ..ResponsePosition::default() };
             Ok(result.outcome.map(|outcome| UnhandledResult { call, outcome, failures, position }))
         })

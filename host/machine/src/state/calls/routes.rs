@@ -32,7 +32,7 @@ impl Calls {
     /// The route of a stream. The database must have the tables.
     pub(crate) fn route(conn: &Connection, stream: u64) -> Result<Route, MachineFault> {
         let select = format!("{SELECT} WHERE stream = ?1");
-        host_sql("routes", || conn.prepare_cached(&select)?.query_row([stream.cast_signed()], route).optional())
+        host_sql("routes", || conn.prepare_cached(select.as_str())?.query_row([stream.cast_signed()], route).optional())
             .map(Option::unwrap_or_default)
     }
 

@@ -38,7 +38,7 @@ impl EventsAndAlarms {
         let select =
             format!("SELECT {COLUMNS} FROM _telegraft_alarms WHERE due_us <= ?1 ORDER BY due_us, name LIMIT 1");
         host_sql("alarms", || {
-            conn.prepare_cached(&select)?.query_row([to_due_column(now_us)], alarm_from_row).optional()
+            conn.prepare_cached(select.as_str())?.query_row([to_due_column(now_us)], alarm_from_row).optional()
         })
     }
 
@@ -155,7 +155,9 @@ impl EventsAndAlarms {
         let due_us = after.due_us.map_or(PARKED, to_due_column);
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         host_sql("alarms", || {
-            conn.prepare_cached(&select)?.query_map(params![due_us, after.name, limit], alarm_from_row)?.collect()
+            conn.prepare_cached(select.as_str())?
+                .query_map(params![due_us, after.name, limit], alarm_from_row)?
+                .collect()
         })
     }
 }

@@ -54,7 +54,7 @@ impl<'a> Scratch<'a> {
     fn create(&'a self, definition: &str) -> rusqlite::Result<ScratchTable<'a>> {
         let name = format!("_telegraft_{}", self.table_count.get());
         self.table_count.update(|count| count + 1);
-        self.conn.execute_batch(&format!("CREATE TABLE {name} {definition}"))?;
+        self.conn.execute_batch(format!("CREATE TABLE {name} {definition}"))?;
         Ok(ScratchTable { scratch: self, name })
     }
 }
@@ -67,14 +67,14 @@ struct ScratchTable<'a> {
 
 impl<'a> ScratchTable<'a> {
     fn prepare(&self, sql: &str) -> rusqlite::Result<Statement<'a>> {
-        self.scratch.conn.prepare(&sql.replace("{table}", &self.name))
+        self.scratch.conn.prepare(sql.replace("{table}", &self.name))
     }
 }
 
 impl Drop for ScratchTable<'_> {
     fn drop(&mut self) {
         // If this fails, the table goes with the trial's folder.
-        let _ = self.scratch.conn.execute_batch(&format!("DROP TABLE {}", self.name));
+        let _ = self.scratch.conn.execute_batch(format!("DROP TABLE {}", self.name));
     }
 }
 

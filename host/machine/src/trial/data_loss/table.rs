@@ -174,7 +174,7 @@ impl<'c> Table<'c> {
         let (condition, lookups) = self.lookups(selection);
         let table = quote(&self.name);
         let sql = format!("SELECT {} FROM main.{table} {condition} -- _telegraft_", list.join(", "));
-        let mut select = self.conn.prepare(&sql)?;
+        let mut select = self.conn.prepare(sql.as_str())?;
         // The keys of a table WITHOUT ROWID are listed once for each time that their row was written.
         let may_repeat = matches!(self.row_id, RowId::KeyHash { .. }) && condition.starts_with("WHERE");
         let mut seen_ids = HashSet::new();

@@ -75,11 +75,11 @@ fn compare_columns(
         None => column.clone(),
     });
     let listed: Vec<String> = unconverted.chain(keys.iter().cloned()).collect();
-    let mut scan = source.conn.prepare(&format!("SELECT {} FROM {name} NOT INDEXED", listed.join(",")))?;
+    let mut scan = source.conn.prepare(format!("SELECT {} FROM {name} NOT INDEXED", listed.join(",")))?;
     let select = format!("SELECT {} FROM {name}", quoted.join(","));
     let conditions: String = keys.iter().map(|key| format!(" AND {key} = ?")).collect();
-    let mut by_key = copy.prepare(&format!("{select} WHERE 1{conditions}")).map_err(unread)?;
-    let mut in_order = copy.prepare(&format!("{select} NOT INDEXED")).map_err(unread)?;
+    let mut by_key = copy.prepare(format!("{select} WHERE 1{conditions}")).map_err(unread)?;
+    let mut in_order = copy.prepare(format!("{select} NOT INDEXED")).map_err(unread)?;
     let mut rows = scan.raw_query();
     let mut copies = in_order.raw_query();
 

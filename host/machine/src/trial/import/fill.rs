@@ -157,7 +157,7 @@ impl Copier<'_> {
         let mut places = vec!["?"; columns.len()];
         let mut values = Vec::with_capacity(columns.len());
         let usual = insertion(&places);
-        let mut select = source.conn.prepare(&format!("SELECT {names} FROM {name} NOT INDEXED"))?;
+        let mut select = source.conn.prepare(format!("SELECT {names} FROM {name} NOT INDEXED"))?;
         let mut rows = select.query([])?;
         let mut count = 0;
         let mut unreadable = 0;
@@ -321,7 +321,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("app.db");
         let conn = Connection::open(&path).unwrap();
-        conn.execute_batch(&format!("PRAGMA synchronous = OFF; {script}; PRAGMA writable_schema = ON")).unwrap();
+        conn.execute_batch(format!("PRAGMA synchronous = OFF; {script}; PRAGMA writable_schema = ON")).unwrap();
         conn.execute("UPDATE sqlite_schema SET sql = replace(sql, ?1, ?2)", [old, new]).unwrap();
         let source = &SourceFile::open(&path, &[]).unwrap();
         let mut found = ImportReport::default();

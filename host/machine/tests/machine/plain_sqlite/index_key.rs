@@ -44,14 +44,14 @@ impl Key {
     pub fn measure_stored(&self, conn: &Connection) -> rusqlite::Result<u32> {
         let Key { table, terms, condition } = self;
         let sql = format!("SELECT ifnull(max(key_bytes({terms})), 0) FROM {table} NOT INDEXED WHERE {condition}");
-        conn.prepare_cached(&sql)?.query_row([], |row| row.get(0))
+        conn.prepare_cached(sql.as_str())?.query_row([], |row| row.get(0))
     }
 
     /// Whether a stored row has a key whose texts and blobs exceed the limit, before any row's key cannot be computed.
     pub fn meets_long_key(&self, conn: &Connection) -> rusqlite::Result<bool> {
         let Key { table, terms, condition } = self;
         let sql = format!("SELECT key_bytes({terms}) FROM {table} NOT INDEXED WHERE {condition}");
-        let mut statement = conn.prepare(&sql)?;
+        let mut statement = conn.prepare(sql.as_str())?;
         let lengths = statement.query_map([], |row| row.get::<_, u32>(0))?;
         Ok(lengths.map_while(Result::ok).any(|bytes| bytes as usize > KEY_BYTES_MAX))
     }

@@ -43,7 +43,7 @@ impl KeyGauge {
         for (number, Key { table, terms, condition }) in Key::all(conn).iter().enumerate() {
             // No row meets this condition, so the index changes no plan.
             let measurement = format!("CASE WHEN {condition} THEN key_bytes({terms}) END < 0");
-            conn.execute_batch(&format!("CREATE INDEX gauge_{number} ON {table} (1 + 1) WHERE {measurement}")).unwrap();
+            conn.execute_batch(format!("CREATE INDEX gauge_{number} ON {table} (1 + 1) WHERE {measurement}")).unwrap();
         }
         self.longest_bytes.store(0, Relaxed);
         transaction.try_out(statement);

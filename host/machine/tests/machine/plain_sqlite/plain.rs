@@ -175,7 +175,7 @@ impl<'a> Transaction<'a> {
 
     /// CREATE INDEX fails at the first key that is too long.
     fn create_index(&self, statement: &Statement) -> Result<Answer, Failure> {
-        self.conn.prepare(&statement.sql)?;
+        self.conn.prepare(statement.sql.as_str())?;
         if Key::of_definition(&statement.sql).expect("the definition of an index").meets_long_key(self.conn)? {
             return Err(Failure::LongKey);
         }
@@ -204,7 +204,7 @@ impl<'a> Transaction<'a> {
         for (original, stand_in) in TEXT_INDEX_STAND_INS {
             sql = sql.replace(original, stand_in);
         }
-        let mut prepared = self.conn.prepare(&sql)?;
+        let mut prepared = self.conn.prepare(sql.as_str())?;
         for (number, parameter) in (1_usize..).zip(&statement.parameters) {
             match parameter {
                 Value::Text(text) => prepared.raw_bind_parameter(number, text.as_str())?,
@@ -249,7 +249,7 @@ impl<'a> Transaction<'a> {
         let words: Vec<&str> = sql.splitn(7, ' ').collect();
         let ["ALTER", "TABLE", table, "ADD", "COLUMN", column, _] = words[..] else { return Ok(()) };
         let computation = format!("SELECT count(typeof({column})) FROM {table}");
-        self.conn.query_row(&computation, [], |_| Ok(())).map_err(|_| CallEnd::ColumnNotComputable)
+        self.conn.query_row(computation.as_str(), [], |_| Ok(())).map_err(|_| CallEnd::ColumnNotComputable)
     }
 }
 

@@ -111,7 +111,7 @@ fn guest_rows(conn: &Connection, table: &str, data: &mut Vec<u8>) {
         .expect("columns");
     // A table may have no row ids.
     let statement =
-        ["rowid, ", ""].iter().find_map(|id| conn.prepare(&format!("SELECT {id}{columns} FROM \"{quoted}\"")).ok());
+        ["rowid, ", ""].iter().find_map(|id| conn.prepare(format!("SELECT {id}{columns} FROM \"{quoted}\"")).ok());
     let mut statement = statement.expect("rows");
     let columns = statement.column_count();
     let mut rows = statement.query([]).expect("rows");
@@ -133,7 +133,7 @@ fn host_rows(conn: &Connection, table: &str, masks: &Masks, found: &mut Tables) 
     if matches!(table, "_telegraft_chunks" | "_telegraft_restored") {
         return;
     }
-    let mut statement = conn.prepare(&format!("SELECT * FROM {table} ORDER BY 1, 2")).expect("rows");
+    let mut statement = conn.prepare(format!("SELECT * FROM {table} ORDER BY 1, 2")).expect("rows");
     let names: Vec<String> = statement.column_names().map(str::to_owned).collect();
     let at = |name: &str| names.iter().position(|column| column == name);
     let mut rows = statement.query([]).expect("rows");
